@@ -31,8 +31,8 @@ fn main() {
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/N/*", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#,
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
     );
-    // The resource of every statement matches the user's home prefix, so only the conditions rule
-    // statements out.
+    // Here every statement's `Resource` matches the user's home prefix, so the evaluator must check
+    // the conditions of all statements.
     let home_dir_policies = build_policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,
@@ -76,10 +76,11 @@ fn main() {
     });
 }
 
-/// Builds ten identity policies and one bucket policy, with ten statements each. Only the last
-/// statement of the last identity policy allows a benchmarked request. That statement uses the JSON
-/// fields in `allowing_fields`. All other statements use `filler_fields`, in which the placeholder
-/// `N` is replaced by the policy and statement numbers.
+/// Builds ten identity policies and one bucket policy, with ten statements each.
+///
+/// Only the last statement of the last identity policy allows a benchmarked request. That statement
+/// uses the JSON fields in `allowing_fields`. All other statements use `filler_fields`, with the
+/// placeholder `N` replaced by the policy and statement numbers.
 fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPolicy>> {
     let build_statement = |policy_number: usize, statement_number: usize| {
         let resource_fields = if (policy_number, statement_number) == (9, 9) {

@@ -12,7 +12,8 @@ pub const GRANTS_MAX: usize = 100;
 pub enum Permission {
     /// List a bucket, or read an object.
     Read,
-    /// Create, overwrite and delete objects in a bucket, but not delete versions.
+    /// Create, overwrite and delete objects in a bucket. Does not allow deleting a specific object
+    /// version.
     Write,
     /// Read the ACL.
     ReadAcp,
@@ -61,8 +62,8 @@ const GROUP_URIS: [(GranteeGroup, &str); 3] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// A user, identified by canonical id. A user's canonical id is the id of the user's first
-    /// access key. Buckets record their owner by the same id.
+    /// A user, identified by canonical id, which is the id of the user's first access key. A
+    /// bucket's owner is stored as the same kind of id.
     User(String),
     Group(GranteeGroup),
 }
@@ -167,8 +168,8 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether this grantee is the requester, or a group that contains the requester. `principal`
-    /// and `canonical_id` both describe the requester.
+    /// Whether this grantee is the requester, or a group that contains the requester. The requester
+    /// is `principal`, and `canonical_id` is its canonical user id, if it has one.
     fn matches_requester(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
             Self::User(grantee_id) => canonical_id == Some(grantee_id),
@@ -255,8 +256,8 @@ impl Acl {
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
-    /// Parses the output of `to_text`. `None` gives the default ACL, and unparsable text gives an
-    /// ACL with no grants.
+    /// Parses the output of `to_text`. If `text` is `None`, returns the default ACL. If it cannot
+    /// be parsed, returns an ACL with no grants.
     pub fn from_text(owner: &str, text: Option<&str>) -> Self {
         let Some(text) = text else {
             return Self::private(owner);

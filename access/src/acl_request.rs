@@ -1,4 +1,6 @@
-//! Parses the ACL that a request specifies, and validates that ACL against the bucket's settings.
+//! Parses the ACL that an S3 request specifies, and validates it against the bucket's settings.
+//!
+//! Users and owners are identified by their canonical ids. Most error messages copy AWS's wording.
 
 use crate::acl::{
     Acl, AclResource, GRANTS_MAX, Grant, Grantee, GranteeGroup, Permission, full_control_grant,
@@ -273,8 +275,8 @@ pub enum Ownership {
     /// The bucket owner owns all objects, and ACLs are disabled. The default for new buckets.
     #[default]
     BucketOwnerEnforced,
-    /// The writer owns an object, unless the request sets the `bucket-owner-full-control` canned
-    /// ACL. The bucket owner then owns the object.
+    /// The writer owns an object. If the request sets the canned ACL `bucket-owner-full-control`,
+    /// the bucket owner owns it instead.
     BucketOwnerPreferred,
     /// The writer owns an object.
     ObjectWriter,
@@ -344,9 +346,11 @@ impl AclControls {
         )
     }
 
-    /// Validates the ACL requested for a new object, and returns it with the object's owner filled
-    /// in. `writer_id` is the writer's canonical id. If it is `None`, as for an anonymous write, the
-    /// object belongs to the bucket owner.
+    /// Validates the ACL requested for a new object, and chooses the object's owner. Returns the
+    /// ACL as explicit grants.
+    ///
+    /// `writer_id` is the writer's canonical id. If the writer has none, as in an anonymous write,
+    /// the object belongs to the bucket owner.
     pub fn resolve_new_object_acl(
         &self,
         requested_acl: &RequestedAcl,

@@ -1,9 +1,11 @@
-//! Cluster-wide overrides of S3's default settings for new buckets.
+//! The default ownership and public access settings of new buckets. An operator can override S3's
+//! defaults for the whole cluster.
 
 use crate::acl_request::Ownership;
 use serde::{Deserialize, Serialize};
 
-/// Name under which the defaults are stored, as a JSON document among the cluster's IAM documents.
+/// The defaults are stored as a JSON document with this name, alongside the cluster's IAM
+/// documents.
 pub const DOCUMENT_NAME: &str = "defaults";
 
 /// Default settings of a new bucket. Settings in the CreateBucket request override them.

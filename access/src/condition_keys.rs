@@ -91,9 +91,10 @@ const VERSION_ACTIONS: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// Keys that are present only in requests for the listed actions. Other operations ignore the
-/// header or parameter behind such a key. If the key were set for them too, a client could satisfy
-/// a condition with a header that has no effect.
+/// Keys that are present only in requests for the listed actions.
+///
+/// Each key comes from a header or parameter that other actions ignore. If the key were set for
+/// those actions too, a client could satisfy a condition by sending a header that has no effect.
 const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT_ACTIONS),
     ("s3:ObjectCreationOperation", PUT_OBJECT_ACTIONS),
@@ -138,9 +139,9 @@ const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:x-amz-website-redirect-location", PUT_OBJECT_ACTIONS),
 ];
 
-/// Maps a request's main action to the additional actions for which the request may need
-/// permission. For example, a PutObject with tags also needs `s3:PutObjectTagging`. The additional
-/// actions are authorized with the main action's condition keys.
+/// The additional actions that a request may need permission for, by the request's main action. For
+/// example, a PutObject with tags also needs `s3:PutObjectTagging`. The additional actions are
+/// authorized with the main action's condition keys.
 const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     (
         "s3:PutObject",
@@ -175,8 +176,8 @@ const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
 ];
 
 /// Keys of AWS features that tenfour does not have: organizations, VPCs, MFA, other services,
-/// access points, batch jobs and annotations. These keys are absent from every request, as they are
-/// on AWS for a request that does not use the feature.
+/// access points, batch jobs and annotations. No request supplies these keys. AWS also omits them
+/// from requests that do not use the feature.
 const UNSUPPORTED_FEATURE_KEYS: &[&str] = &[
     "aws:AssumedRoot",
     "aws:CalledVia",
@@ -240,8 +241,8 @@ const UNSUPPORTED_FEATURE_KEYS: &[&str] = &[
 /// tenfour does not support.
 const BUCKET_TAG_KEYS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
-/// The claims of a web identity token that become condition keys in the session obtained with that
-/// token. Each key is named `ISSUER:CLAIM`.
+/// Claims of a web identity (OIDC) token that become condition keys. They are set for every request
+/// of the session that was obtained with the token. Each key is named `ISSUER:CLAIM`.
 pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 
 /// Condition key prefixes (the part before the colon) that belong to AWS services. A key with any
@@ -312,8 +313,8 @@ pub fn availability(key: &str) -> Option<KeyAvailability> {
     }
 }
 
-/// Whether `key` may be set in a request whose main action is `action`. Only a key in
-/// `ACTION_SPECIFIC_KEYS` can give false.
+/// Whether `key` may be set in a request whose main action is `action`. Always true for keys that
+/// are not in `ACTION_SPECIFIC_KEYS`.
 pub fn applies_to_action(key: &str, action: &str) -> bool {
     actions_for_key(key).is_none_or(|actions| {
         actions
@@ -336,8 +337,9 @@ pub fn with_dependent_actions(
         .copied()
 }
 
-/// Converts a key to the form used in parsed policies: lower case, and without the trailing slash
-/// of an identity provider's name (`id.example/:sub` becomes `id.example:sub`).
+/// Converts a key to the form used in parsed policies. The key is lower-cased, and a trailing slash
+/// is removed from an identity provider's name. For example, `id.example/:sub` becomes
+/// `id.example:sub`.
 pub(crate) fn normalize_key(key: &str) -> Box<str> {
     let key = key.to_lowercase();
     if is_identity_provider_key(&key) {

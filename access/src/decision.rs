@@ -18,11 +18,12 @@ pub struct ApplicablePolicies<'a> {
     pub identity_policies: &'a [Arc<NamedPolicy>],
     /// Limits what the identity policies can allow.
     pub permissions_boundary: Option<&'a NamedPolicy>,
-    /// If there are any session policies, at least one of them must allow the request.
+    /// Policies that were passed when the temporary credentials were requested. If there are any,
+    /// at least one of them must allow the request.
     pub session: &'a [Arc<NamedPolicy>],
     /// The bucket policy, or the role's trust policy.
     pub resource_policy: Option<&'a NamedPolicy>,
-    /// Whether the requester owns the bucket, and so needs no policy to allow the request.
+    /// Whether the requester owns the bucket. The owner needs no policy that allows the request.
     pub is_bucket_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
     pub acl_allow_reason: Option<&'a str>,
@@ -72,15 +73,15 @@ impl fmt::Display for Decision {
 ///
 /// 1. An explicit deny in any policy denies the request.
 /// 2. Otherwise, the resource policy may allow the request directly.
-/// 3. Otherwise, the request needs an allow from an identity policy, bucket ownership or an ACL.
-///    The permissions boundary and a session policy, if present, must also allow it.
+/// 3. Otherwise, an identity policy, bucket ownership or an ACL must allow the request. The
+///    permissions boundary and a session policy, if present, must also allow it.
 ///
-/// Root has full access, so that no policy can lock it out. Root's sessions are still limited by
-/// their session policies.
+/// The root user has full access, so that no policy can lock it out. Its sessions are still limited
+/// by their session policies.
 ///
-/// A federated user is limited to the permissions of its issuer (the user who requested its token),
-/// unless the resource policy names the federated user directly. An explicit deny for the issuer
-/// always applies to the federated user too.
+/// A federated user's *issuer* is the user who requested its token. The federated user is limited
+/// to the issuer's permissions, unless the resource policy names the federated user directly. An
+/// explicit deny for the issuer always applies to the federated user too.
 pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && policies.session.is_empty() {
@@ -285,9 +286,11 @@ impl ApplicablePolicies<'_> {
         &self,
         prepared_request: &PreparedRequest<'_>,
     ) -> Result<String, Decision> {
-        // To assume a role, the role's trust policy must allow it; the requester's own policies are
-        // not enough. The exception is `sts:TagSession` on a federated user (an `arn:aws:sts::`
-        // resource), which has no trust policy.
+        // Assuming a role requires an allow in the role's trust policy. The requester's own
+        // policies are not enough.
+        //
+        // `sts:TagSession` on a federated user is exempt, because a federated user has no trust
+        // policy. Its resource ARN starts with `arn:aws:sts::`.
         let needs_trust_policy = TRUST_ACTION_PREFIXES
             .iter()
             .any(|action_prefix| prepared_request.request.action.starts_with(action_prefix))
@@ -360,10 +363,11 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Whether an allow in the resource policy skips the permissions boundary and the session
-    /// policies. The caller has checked that the statement names the requester directly, or names
-    /// `*`. Such an allow is final for role sessions, federated users, and requesters without
-    /// session policies.
+    /// Whether an allow in the resource policy is final, so that the permissions boundary and the
+    /// session policies are not checked. It is final for role sessions, federated users, and
+    /// requesters without session policies.
+    ///
+    /// Call this only for a statement whose principal is the requester itself or `*`.
     fn resource_allow_is_final(&self, prepared_request: &PreparedRequest<'_>) -> bool {
         let kind = prepared_request.request.principal.kind;
         self.session.is_empty()

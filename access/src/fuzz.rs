@@ -10,7 +10,7 @@ use std::sync::Arc;
 ///
 /// Checks these invariants:
 /// - Parsing and evaluation are deterministic and never panic.
-/// - An explicit deny wins.
+/// - An explicit deny overrides bucket ownership and ACL grants.
 /// - Using a policy as its own permissions boundary does not change the decision.
 pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {

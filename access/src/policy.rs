@@ -28,8 +28,8 @@ use json::Json;
 use statement::{PolicyKind, Statement};
 use std::collections::BTreeMap;
 
-/// Maps each user, role or role session ARN in a policy to the unique id that the principal had
-/// when the policy was stored.
+/// Maps the ARN of each user, role or role session in a policy to that principal's unique id. The
+/// ids are recorded when the policy is stored.
 pub type PrincipalIds = BTreeMap<String, String>;
 
 /// A parsed policy.
@@ -42,17 +42,16 @@ pub struct Policy {
     is_public: bool,
 }
 
-/// A policy and a description of where it is attached. Authorization decisions quote the
-/// description in their reason.
+/// A policy with a name that says where it is attached. An authorization decision quotes this name
+/// to explain its outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamedPolicy {
-    /// A description such as `policy ReadOnlyAccess of the group analysts`.
+    /// For example, `policy ReadOnlyAccess of the group analysts`.
     pub name: String,
     pub policy: Policy,
 }
 
 impl Policy {
-    /// Parses an identity policy.
     pub fn parse_identity(text: &str) -> Result<Self, PolicyError> {
         Self::parse(text, PolicyKind::Identity)
     }
@@ -157,7 +156,8 @@ impl Policy {
         })
     }
 
-    /// Makes the policy match principals by unique id instead of by ARN, for each ARN in `ids_by_arn`.
+    /// Binds each ARN in `ids_by_arn` to its unique id. The policy then matches that principal by
+    /// id instead of by ARN.
     #[must_use]
     pub fn with_principal_ids(mut self, ids_by_arn: &PrincipalIds) -> Self {
         let principal_elements = self
@@ -177,7 +177,7 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` statement matches `arn` by name, rather than by unique id (see
+    /// Whether a `Deny` statement names `arn` without being bound to the principal's unique id (see
     /// `with_principal_ids`). Such a statement would stop applying if the user were renamed.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
         let principal_elements = self.statements[..self.deny_count]
@@ -237,7 +237,7 @@ impl Policy {
     }
 
     /// Among the `Allow` statements that match the request, finds the one that names the requester
-    /// most specifically. Returns how it names the requester, and its label.
+    /// most specifically. Returns the kind of match and the statement's label.
     pub(crate) fn find_allow<'a>(
         &'a self,
         prepared_request: &PreparedRequest<'_>,

@@ -18,10 +18,9 @@ pub enum PrincipalKind {
     User,
     /// A session of a role.
     AssumedRole,
-    /// A requester that presents an identity provider's token in order to assume a role. Not to be
-    /// confused with `FederatedUser`.
+    /// A requester that presents an identity provider's token in order to assume a role.
     WebIdentity,
-    /// A session that a user obtained with `GetFederationToken`.
+    /// A session that a user obtained with `GetFederationToken`. No identity provider is involved.
     FederatedUser,
     /// The cluster itself, acting as an AWS service. [`Principal::id`] holds the service's name.
     Service,
@@ -39,12 +38,12 @@ pub struct Principal {
     pub role_arn: Option<String>,
     /// For a federated user, the user who created the session with `GetFederationToken`.
     pub issuer: Option<Arc<Principal>>,
-    /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION` for a role session.
+    /// The value of `aws:userid`: a user's unique id, or `ROLE-ID:SESSION` for a role session.
     pub id: String,
-    /// `aws:username`; set for users only.
+    /// The value of `aws:username`. Only users have one.
     pub name: Option<String>,
-    /// The id that identifies the principal in ACLs and S3 responses. Its value is an access key
-    /// id: the one that the principal's buckets record as their owner.
+    /// The S3 canonical user id, which identifies the principal in ACLs and as the owner of its
+    /// buckets. In tenfour, this is an access key id.
     pub canonical_id: Option<String>,
 }
 
@@ -91,7 +90,8 @@ impl Principal {
         )
     }
 
-    /// Whether the principal's token comes from `provider`, given as an ARN or as a host and path.
+    /// Whether the principal is a web identity from the identity provider `provider`. The provider
+    /// is given as an ARN, or as a host and path.
     pub fn is_from_provider(&self, provider: &str) -> bool {
         let host_and_path = || {
             self.arn

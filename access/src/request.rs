@@ -2,14 +2,13 @@
 
 use crate::{ACCOUNT_ID, Context, Principal, PrincipalKind};
 
-/// A request to authorize.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     pub principal: &'a Principal,
     /// The action, such as `s3:GetObject`.
     pub action: &'a str,
-    /// The resource's ARN, such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific
-    /// resource.
+    /// The resource's ARN, such as `arn:aws:s3:::bucket/key`. It is `*` if the action has no
+    /// specific resource.
     pub resource: &'a str,
     /// The request's condition keys and their values.
     pub context: &'a Context,

@@ -1,10 +1,12 @@
-//! Temporary credentials, as encoded in their session token.
+//! Sessions (temporary credentials), as encoded in their session tokens.
 
 use serde::{Deserialize, Serialize};
 
-/// A flag in the [`Session::context`] of a federated user. The caller of `GetFederationToken`
-/// chooses the federated user's name. The flag is set if the caller was not authorized to use that
-/// name. The session then does not get the permissions that policies grant to the name.
+/// A key in [`Session::context`] that marks a federated user whose name was not authorized.
+///
+/// The caller of `GetFederationToken` chooses the federated user's name. If the caller is not
+/// authorized to use that name, the session gets this key. Permissions that policies grant to the
+/// name then do not apply to the session.
 pub const UNAUTHORIZED_NAME_KEY: &str = "tenfour:UnauthorizedName";
 
 /// The contents of a session token. The cluster stores no record of a session.
@@ -40,11 +42,9 @@ pub enum SessionSubject {
     },
     /// A session of an assumed role.
     Role {
-        /// The role's name.
         role: String,
         /// The role's unique id. A role that is recreated with the same name gets a different id.
         id: String,
-        /// The session name.
         name: String,
     },
     /// A federated user, created with `GetFederationToken`.

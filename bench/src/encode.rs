@@ -1,7 +1,9 @@
 //! `tenfour bench encode`: measures every erasure encoder that this machine supports, including the
-//! GPU if present, and compares them with `reed-solomon-erasure`, ISA-L and the memory bandwidth
-//! limit. `tenfour_erasure::bench` and `tenfour_gpu::measure` take the measurements; this module
-//! handles the options and output.
+//! GPU if present. Compares them with the `reed-solomon-erasure` crate, Intel's ISA-L library and
+//! the memory bandwidth limit.
+//!
+//! This module handles only the options and the output. `tenfour_erasure::bench` and
+//! `tenfour_gpu::measure` take the measurements.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -34,8 +36,8 @@ pub struct EncodeArguments {
     /// Duration of each encoder's run within a round, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 8)]
     milliseconds: u64,
-    /// Path of the ISA-L library, to measure it too (Debian: package libisal2,
-    /// `/usr/lib/x86_64-linux-gnu/libisal.so.2`).
+    /// Also measure the ISA-L library at this path. On Debian, the package libisal2 installs it as
+    /// `/usr/lib/x86_64-linux-gnu/libisal.so.2`.
     #[arg(long, value_name = "PATH")]
     isal: Option<PathBuf>,
     /// Write all results and ratios to this file, as JSON.
@@ -63,7 +65,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     match Gpu::open(tenfour_erasure::best_codec(), OffloadPolicy::Always, 1) {
         Err(error) => println!("{error}"),
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_DURATION_FACTOR) {
-            // Not fatal: the CPU results are still valid.
+            // A GPU failure is not fatal, because the CPU results are still valid.
             Err(error) => println!("failed to measure {}: {error}", gpu.device_name()),
             Ok(gpu_rows) => {
                 print_gpu_results(gpu.device_name(), &gpu_rows);

@@ -1,6 +1,6 @@
-//! `tenfour bench floors`: measures the basic operations of a request (round trips, disk I/O,
-//! copies and hashes) in isolation. Their costs are lower bounds (floors) for the cost of a request
-//! on this machine.
+//! `tenfour bench floors`: measures, in isolation, the basic operations that serving an S3 request
+//! needs: round trips, disk I/O, copies and hashes. Their costs are lower bounds (floors) for the
+//! cost of a request on this machine.
 
 use anyhow::{Context, Result};
 use rustix::event::{EventfdFlags, eventfd};
@@ -22,8 +22,8 @@ const BLOCK_BYTES: usize = 4096;
 /// Size of the test file, and of the memory buffer that is copied and hashed. Chosen to exceed the
 /// CPU's caches.
 const DATA_SET_MIB: usize = 256;
-/// Number of concurrent transfers when measuring the disk's throughput; about as many as a stripe
-/// has shards.
+/// Number of concurrent reads or writes when measuring disk throughput. It is close to the number
+/// of shards in an erasure-coded stripe.
 const DISK_THREADS: usize = 16;
 const MEASUREMENT_DURATION: Duration = Duration::from_millis(200);
 
@@ -133,8 +133,8 @@ fn measure_round_trips() -> io::Result<Vec<OperationCost>> {
     ])
 }
 
-/// Times round trips to another thread. Each request has `request_bytes` bytes, and each response
-/// has eight.
+/// Times round trips to another thread. Each request is `request_bytes` long, and each response is
+/// 8 bytes.
 fn measure_ping_pong<S: Read + Write + Send>(
     name: &'static str,
     (mut client_input, mut client_output): (S, S),

@@ -1,5 +1,5 @@
-//! Selects the gateway (or other S3 server) that `tenfour bench rdma`, `train` and `encryption` run
-//! against: either the gateway of a local cluster, or the endpoint given on the command line.
+//! Selects the S3 server that the `rdma`, `train` and `encryption` benchmarks run against. It is
+//! either the gateway of a local cluster, or the endpoint given on the command line.
 
 use super::processes::MeasuredProcesses;
 use anyhow::{Context, Result, bail};
@@ -16,9 +16,9 @@ use tenfour_rdma::{Endpoint, Fabric, Provider};
 /// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct GatewayArguments {
-    /// Directory of a local cluster run by `tenfour up`. It supplies the endpoints, the credentials
-    /// and the processes to measure. Without this option, pass --endpoint, --access-key and
-    /// --secret-key; for S3 over RDMA, also pass --at.
+    /// Directory of a local cluster run by `tenfour up`. The endpoints, credentials and server
+    /// processes are then taken from that cluster. Without this option, pass --endpoint,
+    /// --access-key and --secret-key. For S3 over RDMA, also pass --at.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
     data: Option<PathBuf>,
     /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
@@ -27,8 +27,8 @@ pub struct GatewayArguments {
     /// Measure only these transports, in addition to HTTP: shm, tcp, verbs.
     #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
     pub(super) fabric: Vec<Provider>,
-    /// The gateway's HTTP endpoint, such as http://10.0.0.4:9000. Must be the same gateway as in
-    /// --at.
+    /// The gateway's HTTP endpoint, such as http://10.0.0.4:9000. It must belong to the same
+    /// gateway as the endpoints in --at.
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the
@@ -57,8 +57,8 @@ pub struct GatewayArguments {
         hide_env_values = true
     )]
     secret_key: Option<String>,
-    /// Ids of local server processes whose total CPU time is measured. To see gateways and nodes
-    /// separately, use --data instead.
+    /// Process ids of local servers whose total CPU time is measured. To report gateways and
+    /// storage nodes separately, use --data instead.
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
 }
@@ -230,8 +230,8 @@ impl BenchGateway {
         &self.bucket_name
     }
 
-    /// Returns the counters of a local cluster, summed over its gateways. Returns no counters if
-    /// the gateway is not part of a local cluster.
+    /// Returns the metric counters of the local cluster, summed over its gateways. The result is
+    /// empty if the gateway is not part of a local cluster.
     pub(super) async fn read_counter_totals(&self) -> Result<Counters> {
         match &self.local_cluster_dir {
             Some(dir) => Ok(counters::read_totals(&counter_sockets(dir)?)

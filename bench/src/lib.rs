@@ -30,8 +30,8 @@ use tenfour_client::S3;
 pub enum BenchCommand {
     /// Run a closed-loop PUT and GET benchmark against any S3 endpoint, verifying the contents.
     S3(s3::S3Arguments),
-    /// Benchmark every erasure encoder that this machine supports, compared with
-    /// reed-solomon-erasure, ISA-L and memory bandwidth.
+    /// Benchmark every erasure encoder that this machine supports. Compare each with the
+    /// reed-solomon-erasure crate, with ISA-L and with the memory bandwidth.
     Encode(encode::EncodeArguments),
     /// Measure the CPU time that SSE-S3 adds to a PUT and a GET, compared with `openssl speed`.
     /// Runs over HTTP, and over the transports given by --fabric or --at.
@@ -45,11 +45,11 @@ pub enum BenchCommand {
     /// Internal: the peer process of `fabric`.
     #[command(hide = true)]
     FabricPeer(fabric::PeerArguments),
-    /// Compare S3 over RDMA with HTTP: interleaved GET and PUT runs over every transport that a
-    /// gateway serves, verifying the contents.
+    /// Compare S3 over RDMA with HTTP. Runs GETs and PUTs over each of a gateway's transports in
+    /// turn, and verifies the contents.
     Rdma(rdma::RdmaArguments),
-    /// Simulate ML training over HTTP and RDMA: epochs over images and tar shards, checkpoints, and
-    /// concurrent tenants.
+    /// Simulate ML training over HTTP and RDMA: read epochs of images and tar archives, save and
+    /// restore checkpoints, and run several tenants at once.
     Train(train::TrainArguments),
     /// Start a temporary cluster, fail a disk, and measure the repair: rate, bytes read, CPU time,
     /// and time to full redundancy.
@@ -57,8 +57,8 @@ pub enum BenchCommand {
     /// Compare the CPU time and disk space of shortened stripes (fewer than 10 data shards) and
     /// full stripes, for small objects stored one at a time. Starts two temporary clusters.
     Lone(lone::LoneArguments),
-    /// Time delimited listings of many keys under a few common prefixes. The time should not grow
-    /// with the number of keys under each prefix.
+    /// Time listings with a delimiter, on many keys under a few common prefixes. The time should
+    /// not grow with the number of keys under each prefix.
     List(list::ListArguments),
     /// Measure the cost of versioning: GET and PUT of a key with many versions, and listings of
     /// keys that have several versions each.
@@ -72,8 +72,8 @@ pub enum BenchCommand {
 }
 
 impl BenchCommand {
-    /// Returns the number of runtime threads for this command. Each end of the fabric benchmark
-    /// uses one core.
+    /// Returns the number of Tokio worker threads for this command. Each of the two processes of
+    /// the `fabric` benchmark gets one thread, because it must use only one core.
     pub fn worker_thread_count(&self, core_count: usize) -> usize {
         match self {
             Self::Fabric(_) | Self::Floors(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,

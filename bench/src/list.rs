@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::S3;
 use tenfour_daemon::table;
 
-/// The median time of these listings is reported.
+/// Number of times that each listing is repeated. The median time is reported.
 const LISTINGS_PER_KEY_COUNT: usize = 21;
 
 /// Options of `tenfour bench list`.
@@ -67,7 +67,7 @@ fn object_key(key_number: u64, prefix_count: u64) -> String {
     )
 }
 
-/// Stores an empty object for each key number in `start..end`.
+/// Stores an empty object for each key number in `first_key_number..end_key_number`.
 pub(super) async fn store_empty_objects(
     client: &S3,
     first_key_number: u64,

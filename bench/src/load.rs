@@ -1,8 +1,10 @@
-//! Closed-loop load generator: each worker sends one request after another until the time is up.
+//! Closed-loop load generator: each worker sends its next request as soon as the previous one
+//! completes.
 //!
-//! An object's content is derived from its number, and every byte read is verified. The generator
-//! itself does little work, because all contents are slices of one precomputed block. However, it
-//! shares the machine with the servers, so the measured rates are lower bounds.
+//! Objects are numbered. An object's content is derived from its number, so every byte read can be
+//! verified. All contents are slices of one precomputed block, which keeps the generator's own CPU
+//! use low. The generator still shares the machine with the servers, so the measured rates are
+//! lower bounds.
 
 use super::cost::Cost;
 use super::processes::{CpuSecondsByRole, MeasuredProcesses};
@@ -42,11 +44,11 @@ impl Operation {
     }
 }
 
-/// How long a load runs.
+/// How long a load run lasts.
 #[derive(Clone, Copy)]
 pub(super) enum Length {
     Time(Duration),
-    /// One request for each object of the set.
+    /// Until one request has been sent for each object in the [`ObjectSet`].
     OnePass,
 }
 
@@ -66,7 +68,7 @@ pub(super) trait LoadClient: Send + 'static {
     fn put(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
     /// Reads an object and verifies every byte.
     fn get(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
-    /// Stores, or reads and verifies, several objects with one call.
+    /// Sends one batch of PUTs or of GETs. The contents that GETs return are verified.
     fn send_batch(
         &mut self,
         _: Operation,
@@ -93,7 +95,7 @@ impl LoadClient for S3 {
     }
 }
 
-/// The objects that one load stores and then reads. Clones share their counters.
+/// The objects that a benchmark stores and then reads. Clones share their counters.
 #[derive(Clone)]
 pub(super) struct ObjectSet {
     key_prefix: String,
@@ -123,7 +125,8 @@ impl ObjectSet {
         }
     }
 
-    /// Limits the objects' total size to `max_total_size`, keeping at least one object.
+    /// Reduces the number of objects so that their total size is at most `max_total_size`. Keeps at
+    /// least one object.
     pub(super) fn limited_to(self, max_total_size: ByteSize) -> Self {
         Self {
             key_count: (max_total_size.0 / self.object_bytes.max(1)).clamp(1, self.key_count),
@@ -197,7 +200,6 @@ pub(super) struct Measurement {
     pub(super) latency_ns: Histogram<u64>,
     pub(super) failure_count: u64,
     pub(super) first_failure: Option<String>,
-    /// CPU time of the servers.
     pub(super) server_cpu_by_role: CpuSecondsByRole,
     /// CPU time of this process, which generates the load.
     pub(super) client_cpu_seconds: f64,

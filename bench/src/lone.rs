@@ -1,10 +1,13 @@
-//! `tenfour bench lone`: compares shortened stripes (fewer than 10 data shards) with full 10+4
-//! stripes, for small objects that are stored one at a time.
+//! `tenfour bench lone`: measures small objects that are stored one at a time, so that each is
+//! alone in its stripe. Compares full stripes (10 data and 4 parity shards) with shortened stripes,
+//! which have fewer data shards.
 //!
-//! The benchmark starts two temporary clusters of 14 nodes from this binary. One is held at feature
-//! level 3, which predates shortened stripes, so it writes only full ones. The clusters take turns
-//! running short rounds, so that background load affects both equally. A cluster's CPU time is the
-//! total of its server processes during its own rounds.
+//! The benchmark starts two temporary clusters of 14 nodes from this binary. A cluster's feature
+//! level determines which storage formats it may use. One cluster is capped at level 3, which
+//! predates shortened stripes, so it writes only full ones.
+//!
+//! The clusters take turns running short rounds, so that background load affects both equally. A
+//! cluster's CPU time is what its server processes use during its own rounds.
 
 use super::cost::Cost;
 use super::processes::MeasuredProcesses;
@@ -48,7 +51,8 @@ pub struct LoneArguments {
     /// Transport between the processes.
     #[command(flatten)]
     fabric: FabricArguments,
-    /// Parent directory for the temporary clusters; put it on the disks to be measured.
+    /// Parent directory for the temporary clusters. Choose one on the disk that you want to
+    /// measure.
     #[arg(long = "folder", value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -220,7 +224,8 @@ impl<'a> BenchCluster<'a> {
         Ok(())
     }
 
-    /// Returns the distinct shapes, such as `10+4`, of the stored stripes that hold `object_bytes` bytes.
+    /// Finds the stripes that hold exactly `object_bytes` of data, and returns their distinct
+    /// shapes. A shape is the number of data and parity shards, such as `10+4`.
     async fn stripe_shapes(&self, object_bytes: u64) -> Result<String> {
         let rows = fetch_all_stripes(self.cluster.metadata()).await?;
         let rows = rows

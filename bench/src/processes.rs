@@ -5,7 +5,8 @@ use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// The processes under measurement, as `(role, pid)` pairs.
+/// The processes under measurement, as `(role, pid)` pairs. In a tenfour cluster, a process's role
+/// is the subcommand that started it, such as `gateway`.
 #[derive(Clone, Debug, Default)]
 pub struct MeasuredProcesses(Vec<(String, u32)>);
 
@@ -14,12 +15,11 @@ pub const GATEWAY_ROLE: &str = "gateway";
 /// Role of processes that were given by pid.
 pub const SERVER_ROLE: &str = "server";
 
-/// CPU seconds by role.
 pub type CpuSecondsByRole = BTreeMap<String, f64>;
 
 impl MeasuredProcesses {
-    /// Selects the given processes for measurement, all under one role. Their threads are included,
-    /// but their child processes are not.
+    /// Selects the given processes for measurement, all with the role `SERVER_ROLE`. Measurements
+    /// include their threads, but not their child processes.
     pub fn from_pids(pids: &[u32]) -> Result<Self> {
         for pid in pids {
             cpu_seconds(*pid)?;
@@ -31,8 +31,8 @@ impl MeasuredProcesses {
         ))
     }
 
-    /// Finds the processes of the cluster in `dir`, by looking for a `--config` file under `dir` on
-    /// their command lines.
+    /// Finds the processes of the cluster in `dir`. A process belongs to the cluster if its
+    /// `--config` argument is a path under `dir`.
     pub fn from_cluster(dir: &Path) -> Result<Self> {
         let dir = dir
             .canonicalize()
@@ -111,8 +111,9 @@ impl MeasuredProcesses {
     }
 }
 
-/// Returns the user plus system CPU time of a process and all its threads, in seconds. These are
-/// fields 14 and 15 of /proc/PID/stat (see proc(5)), which count ticks of 10 ms.
+/// Returns the user plus system CPU time of a process and all its threads, in seconds. Reads
+/// `utime` and `stime` from /proc/PID/stat (fields 14 and 15), so the resolution is one clock tick
+/// of 10 ms.
 pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} not found"))?;

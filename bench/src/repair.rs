@@ -3,9 +3,12 @@
 //!
 //! The failure is simulated by deleting a running node's data directory, without notifying the
 //! cluster. The benchmark measures the time from the loss until every stripe has all its shards
-//! again (full redundancy), and how much of that time is spent repairing. CPU time covers all
-//! processes of the cluster, which is otherwise idle. Afterwards every shard is read back, and
-//! [`model`] extrapolates the results to clusters of realistic sizes.
+//! again (full redundancy). It also measures how much of that time is spent repairing. CPU time
+//! covers all processes of the cluster, which is otherwise idle.
+//!
+//! The other nodes help by reconstructing shards for the node that lost its disk, and are called
+//! helpers. After the repair, every shard is read back, and [`model`] extrapolates the results to
+//! clusters of realistic sizes.
 
 pub(super) mod model;
 
@@ -45,19 +48,20 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 #[derive(clap::Args, Clone, Debug)]
 pub struct RepairArguments {
     /// Amount of object data to store before the failure. The lost disk holds a tenth of this
-    /// amount: 10+4 coding stores 1.4 times the data, spread over 14 disks.
+    /// amount, because 10+4 erasure coding spreads 1.4 times the data over 14 disks.
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     data: ByteSize,
     /// Size of each object.
     #[arg(long, value_name = "SIZE", default_value = "8MiB")]
     object: ByteSize,
-    /// Read rate limit for the node's repair, in bytes per second; 0 means unlimited.
+    /// Maximum rate at which the failed disk's node reads for the repair, in bytes per second; 0
+    /// means unlimited.
     #[arg(long, value_name = "SIZE", default_value = "0")]
     repair_bandwidth: ByteSize,
     /// Transport between the processes.
     #[command(flatten)]
     fabric: FabricArguments,
-    /// Parent directory for the temporary cluster; put it on the disks to be measured.
+    /// Parent directory for the temporary cluster. Choose one on the disk that you want to measure.
     #[arg(long = "folder", value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Also write the results to this file as JSON.
@@ -70,7 +74,7 @@ pub struct RepairArguments {
 struct Measurement {
     /// Time from the disk loss until every stripe has all its shards again.
     time_to_full_redundancy: Duration,
-    /// Time from the first cluster map that shows the loss until all shards are in place.
+    /// Like `time_to_full_redundancy`, but counted from when the cluster map first shows the loss.
     repair_time: Duration,
     repair_totals: RepairProgress,
     cpu_seconds: f64,
@@ -146,8 +150,7 @@ async fn measure_repair(
         .get(&FAILED_NODE.0)
         .copied()
         .context("the node that lost its disk has not reported any repair progress")?;
-    // Include the reads of the other nodes (helpers), which reconstruct shards for the node that
-    // lost its disk.
+    // Include the helpers' reads in the total.
     repair_progress.bytes_read += bytes_read_by_helpers(cluster)
         .await?
         .saturating_sub(initial_helper_bytes_read);
@@ -195,8 +198,8 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
 }
 
 /// Waits until the cluster map is newer than `old_epoch` and every shard is on its assigned disk.
-/// Returns the repair's duration, counted from the first poll that saw a newer map and an
-/// incomplete repair. Returns zero if no poll saw that.
+/// Returns the time since a poll first saw a newer map. Returns zero if the repair was already
+/// complete at that poll.
 async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut degraded_since = None;

@@ -1,6 +1,6 @@
-//! `tenfour bench s3`: a closed loop of PUTs, then of GETs, against any S3 endpoint.
+//! `tenfour bench s3`: measures PUTs and then GETs against any S3 endpoint.
 //!
-//! The loop itself is in [`super::load`].
+//! The load generator is in [`super::load`].
 
 use super::Endpoint;
 use super::load::{Length, Measurement, ObjectSet, Operation, run as run_load};
@@ -40,15 +40,15 @@ pub struct S3Arguments {
     /// Duration of each PUT and each GET measurement, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     seconds: u64,
-    /// Use a data set of this total size. Each object is stored once, read once (reported as
-    /// "cold"), and read again unmeasured to warm the caches; then the objects are read repeatedly
-    /// for --seconds.
+    /// Use a data set of this total size. Each object is stored once and read once; that first read
+    /// is reported as "cold". A second, unmeasured read warms the caches. The objects are then read
+    /// repeatedly for --seconds.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
     /// With --set: drop the files under this directory from the page cache before the cold read.
     #[arg(long, value_name = "DIR", requires = "set")]
     evict: Option<PathBuf>,
-    /// Ids of server processes whose CPU time and memory are measured.
+    /// Process ids of the servers whose CPU time and memory are measured.
     #[arg(
         long,
         value_name = "PIDS",
@@ -56,12 +56,12 @@ pub struct S3Arguments {
         conflicts_with = "data"
     )]
     pids: Vec<u32>,
-    /// Instead of --pids: measure, by role, the processes of the cluster that `tenfour up` runs in
-    /// this directory.
+    /// Directory of a local cluster run by `tenfour up`. Its processes are measured instead of
+    /// --pids, and reported by role.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// With --data: also show the CPU seconds per GiB of each stage of the gateways' data path, and
-    /// the number of requests that the gateways send to nodes and metadata replicas.
+    /// With --data: also show the CPU seconds per GiB for each stage of the gateways' data path.
+    /// Also show how many requests the gateways send to storage nodes and metadata replicas.
     #[arg(long, requires = "data")]
     stages: bool,
     /// Also write the results to this file as JSON.
@@ -79,7 +79,7 @@ struct PhaseResult {
     is_cold: bool,
     /// Increase of the gateways' counters.
     counter_increases: Counters,
-    /// Context switches of the client and of each role.
+    /// Number of context switches of the client, and of the servers by role.
     context_switches: BTreeMap<String, u64>,
 }
 
@@ -196,13 +196,13 @@ fn read_context_switches(processes: &MeasuredProcesses) -> BTreeMap<String, u64>
     switches
 }
 
-/// Evicts all files under `dir` from the page cache. Unlike `try_drop_page_cache`, this needs no
-/// privileges.
+/// Evicts all files under `dir` from the page cache. Unlike writing to /proc/sys/vm/drop_caches,
+/// this needs no privileges.
 fn evict_from_page_cache(dir: &Path) -> std::io::Result<()> {
     rustix::fs::syncfs(std::fs::File::open(dir)?)?;
     let mut pending_dirs = vec![dir.to_owned()];
     while let Some(dir) = pending_dirs.pop() {
-        // The server may remove files meanwhile.
+        // Ignore errors, because the server may remove files during the scan.
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             match entry.file_type() {
                 Ok(file_type) if file_type.is_dir() => pending_dirs.push(entry.path()),
@@ -344,8 +344,8 @@ fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
     }
 }
 
-/// Prints the CPU and wall-clock time of each stage of the gateways' data path, with one row per
-/// phase.
+/// Prints the CPU and wall-clock time of each stage of the gateways' data path. There is one row
+/// for each benchmark phase, which is one PUT or GET measurement.
 fn print_stages(phases: &[PhaseResult]) {
     let stage_names: Vec<&str> = phases
         .iter()

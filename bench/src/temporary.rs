@@ -10,7 +10,8 @@ use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_report::units::{ByteSize, Period};
 
-/// Creates a directory in `parent_dir`, or in the system's temporary directory.
+/// Creates a temporary directory in `parent_dir`. The default parent is the system's temporary
+/// directory.
 pub(super) fn create_temp_dir(parent_dir: Option<&Path>) -> Result<TempDir> {
     let parent_dir = parent_dir.map_or_else(std::env::temp_dir, Path::to_owned);
     let create_result = tempfile::Builder::new()
@@ -24,7 +25,8 @@ pub(super) fn create_temp_dir(parent_dir: Option<&Path>) -> Result<TempDir> {
     })
 }
 
-/// Returns the options for 14 nodes and one gateway, without a cache or metadata backups.
+/// Returns the options for a cluster of 14 nodes and one gateway, with the gateway's cache and
+/// metadata backups disabled.
 pub(super) fn cluster_options(
     fabric: &FabricArguments,
     etag_mode: &str,

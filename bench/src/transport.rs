@@ -17,8 +17,8 @@ use tenfour_rdma::Endpoint;
 
 /// Name of the HTTP transport in the results tables.
 pub(super) const HTTP_TRANSPORT_NAME: &str = "http";
-/// Memory to register in addition to the workers' buffers. The SDK uses it for in-flight copies of
-/// small objects.
+/// Size of the SDK's buffer pool beyond what the workers' buffers need. The SDK uses this space for
+/// copies of small objects that are in flight.
 const POOL_EXTRA_BYTES: usize = 16 << 20;
 
 /// A client for one transport: HTTP, or the native protocol over shm, tcp or verbs. All workers on
@@ -43,8 +43,8 @@ impl Transport {
         }
     }
 
-    /// Connects with the SDK, registering enough memory for `worker_count` buffers of
-    /// `buffer_bytes` each.
+    /// Connects with the SDK. Sizes its pool of RDMA-registered memory for `worker_count` buffers
+    /// of `buffer_bytes` each.
     pub(super) async fn connect_native(
         gateway: &BenchGateway,
         endpoint: &Endpoint,
@@ -313,7 +313,7 @@ impl NativeWorker {
         Ok(())
     }
 
-    /// Makes the worker's buffer a registered buffer of exactly `bytes` bytes, and returns it.
+    /// Returns the worker's buffer, after replacing it if its length is not exactly `bytes`.
     async fn ensure_buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
         let bytes = usize::try_from(bytes)?;
         let buffer = self.take_or_allocate_buffer(bytes, bytes).await?;

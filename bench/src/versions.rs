@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Body, S3};
 use tenfour_daemon::table;
 
-/// Number of timed requests of each kind; the median is reported.
+/// Number of timed requests of each kind. The median latency is reported.
 const SAMPLE_COUNT: usize = 101;
 const KEYS_PER_PAGE: usize = 1000;
 

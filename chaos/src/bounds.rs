@@ -1,6 +1,10 @@
 //! `tenfour-chaos bounds`: measures how well a cluster copes with faults, and checks the results
-//! against limits. Measures the time for a metadata leader failover, for a restart of all processes
-//! and for the repair of a wiped node. Also measures how much a dead node slows reads down.
+//! against limits. It measures:
+//!
+//! - the time to recover after a metadata leader is killed;
+//! - the time to recover after all processes are killed;
+//! - the time to repair a node whose disk was wiped;
+//! - how much a dead node slows reads down.
 //!
 //! Faults are injected one at a time into a cluster that holds data. Recovery and latency are
 //! measured as clients see them.
@@ -32,7 +36,8 @@ const OBJECT_BYTES_MAX: u64 = 8 << 20;
 const WRITER_COUNT: u64 = 4;
 /// Timeout of a probe: a PUT and a GET that test whether the cluster serves requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of keys that are probed. There are enough for every metadata group to own at least one.
+/// Number of keys that are probed. Keys are spread over the metadata groups (Raft groups), and this
+/// many are enough to reach every group.
 const PROBE_KEY_COUNT: u32 = 12;
 /// Duration of each read latency measurement.
 const READ_DURATION: Duration = Duration::from_secs(12);

@@ -5,8 +5,9 @@
 //! kills. `tenfour up` also stops the whole cluster when its standard input closes, so the cluster
 //! stops no matter how the harness exits.
 //!
-//! Each process is started by a launcher script. The script enters the process's network namespace
-//! and applies the environment variable set by [`Cluster::set_env_for_next_start`].
+//! `tenfour up` starts each process through a launcher script that this module writes. The script
+//! enters the process's network namespace, if it has one. It also applies any environment variable
+//! set by [`Cluster::set_env_for_next_start`].
 
 use crate::net::TestNetwork;
 use crate::schedule::SMALL_DISK_NODE_COUNT;
@@ -30,8 +31,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 pub const ROOT_CREDENTIALS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 /// Process roles, as named on the command line.
 const PROCESS_ROLES: [&str; 3] = ["meta", "node", "gateway"];
-/// Capacity of the small disks that some nodes get, so that a fault can fill them. The disks are
-/// tmpfs mounts, so only the used part takes memory.
+/// Capacity of the small disks that some nodes get, so that the harness can inject a disk-full
+/// fault. The disks are tmpfs mounts, so only the used part takes memory.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
 /// Interval between metadata backups. Data that is overwritten after a backup is retained until the
 /// next backup, so an idle cluster keeps garbage for at most this long.
@@ -44,8 +45,9 @@ pub struct ClusterOptions {
     pub tenfour_binary: PathBuf,
     pub node_count: u32,
     pub gateway_count: u16,
-    /// Whether each process gets its own network namespace, and some nodes get small disks. This is
-    /// needed for partitions and full disks, and requires the harness to run in its own namespaces.
+    /// Whether each process gets its own network namespace, and some nodes get small disks. Network
+    /// partitions and disk-full faults need this. The harness itself must then run in private
+    /// namespaces.
     pub is_isolated: bool,
     /// Whether the gateways' read cache is enabled.
     pub is_cache_enabled: bool,
@@ -77,8 +79,8 @@ pub struct Cluster {
     pub dir: PathBuf,
     /// S3 HTTP endpoints, one per gateway.
     pub http_endpoints: Vec<String>,
-    /// One native-protocol (RDMA) endpoint per gateway. Gateways at even indexes have their TCP
-    /// endpoint here, and the others their shared-memory endpoint.
+    /// One endpoint per gateway for the native (RDMA) protocol. The transport alternates: TCP for
+    /// gateways at even indexes, and shared memory for the others.
     pub rdma_endpoints: Vec<String>,
     /// Each gateway's native-protocol endpoint over TCP.
     pub tcp_endpoints: Vec<String>,
@@ -88,7 +90,8 @@ pub struct Cluster {
     pub process_names: Vec<String>,
     /// The network used to inject partitions; `None` unless the cluster is isolated.
     pub network: Option<TestNetwork>,
-    /// Holds one shell script per process, which the launcher sources at that process's next start.
+    /// Holds at most one shell script per process. The launcher script sources it the next time
+    /// that the process starts, and then deletes it.
     next_start_scripts_dir: PathBuf,
     supervisor_log_path: PathBuf,
     supervisor: Child,
@@ -139,8 +142,8 @@ impl Cluster {
         if options.is_wire_encryption_disabled {
             command.args(["--wire-encryption", "never"]);
         }
-        // Set the cache size explicitly: its default depends on the machine, but the `resources`
-        // module checks a fixed memory limit.
+        // Set the cache size explicitly. Its default depends on the machine, but the `resources`
+        // module checks each process against a fixed memory limit.
         command.args([
             "--cache",
             if options.is_cache_enabled {
@@ -291,7 +294,7 @@ impl Cluster {
         )?)
     }
 
-    /// Allows a process that `block_restart` blocked to restart.
+    /// Undoes `block_restart`.
     pub fn allow_restart(&self, process_name: &str) -> Result<()> {
         Ok(std::fs::remove_file(
             self.next_start_scripts_dir
@@ -345,7 +348,8 @@ impl Cluster {
     }
 }
 
-/// Writes the launcher script, which is invoked with a process's name and command line.
+/// Writes the launcher script, and returns its path. `tenfour up` passes the script a process's
+/// name, followed by its command line.
 fn write_launcher(
     dir: &Path,
     next_start_scripts_dir: &Path,

@@ -1,9 +1,10 @@
-//! `tenfour-chaos direct-reads`: compares direct reads with reads through the gateway, in one
-//! cluster whose second gateway has direct reads turned off.
+//! The `tenfour-chaos direct-reads` benchmark. In a direct read, the storage nodes send the data
+//! straight to the client. In a proxied read, the data passes through the gateway. The benchmark
+//! compares the two in one cluster, whose second gateway has direct reads turned off.
 //!
-//! This benchmark is part of the chaos harness because it needs the harness's network setup: with
-//! the `tcp` transport, each process has its own network namespace, whose byte counters show how
-//! much data passes through a gateway.
+//! It is part of the chaos harness because it needs the harness's network setup. With the `tcp`
+//! transport, each process has its own network namespace. The byte counters of a gateway's
+//! namespace show how much data passes through that gateway.
 
 use crate::cluster::{Cluster, ClusterOptions, ROOT_CREDENTIALS};
 use crate::load::direct::{object_content, put_objects};
@@ -24,8 +25,8 @@ const OBJECT_BYTES: usize = 64 << 20;
 const OBJECT_COUNT: u64 = 4;
 /// Number of concurrent GETs in each client process.
 const GETS_IN_FLIGHT: u64 = 2;
-/// Number of warm-up reads by each of a client's concurrent readers. They fault in the memory that
-/// the client shares with the servers.
+/// Number of warm-up reads by each of a client's concurrent readers. These reads take the page
+/// faults for the memory that the client shares with the servers.
 const WARM_UP_READS: u64 = 4;
 /// Number of hosts in the hypothetical cluster to which `print_extrapolation` extrapolates the results.
 const MODEL_HOSTS: f64 = 14.0;
@@ -83,8 +84,8 @@ struct ResourceUsage {
 }
 
 impl ResourceUsage {
-    /// Adds the cumulative usage of the processes, multiplied by `sign`. To measure a run, call
-    /// this with -1 before it and with 1 after it.
+    /// Adds the processes' cumulative CPU and network counters, multiplied by `sign`. To measure
+    /// the usage during an interval, call this with -1 at its start and with 1 at its end.
     fn add_process_counters(
         &mut self,
         sign: f64,
@@ -296,17 +297,17 @@ fn print_measurements(transport: &str, totals: &[CaseTotals; 3]) {
     );
 }
 
-/// Extrapolates the results to `MODEL_HOSTS` hosts, each with one node, one gateway and one network
-/// port. Prints the read throughput to external clients, assuming that only the ports limit it.
-/// Also prints the number of CPU cores that this throughput needs at the measured CPU time per
+/// Extrapolates the results to `MODEL_HOSTS` hosts, each with one storage node, one gateway and one
+/// network port. Prints the read throughput to external clients, assuming that only the ports limit
+/// it. Also prints how many CPU cores that throughput needs, based on the measured CPU time per
 /// byte.
 fn print_extrapolation(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
     println!(
         "| model: {MODEL_HOSTS} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
          cores per host | node | cores of all hosts |\n|---|---:|---:|---:|---:|"
     );
-    // A byte that is read through a gateway leaves two ports, the node's and the gateway's, unless
-    // both are on the same host.
+    // In a proxied read, each byte is sent twice: from the node's port, and then from the
+    // gateway's. The first hop uses no port if both are on the same host.
     let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOSTS;
     for (name, case, port_crossings) in [
         (BENCHMARK_CASES[0].0, proxied, proxied_port_crossings),
@@ -355,9 +356,9 @@ async fn connect(endpoint: &str) -> Result<Client> {
     Ok(Client::connect(config).await?)
 }
 
-/// Runs a client process. It warms up and checks the content, prints `ready`, and waits for a line
-/// on standard input. It then reads for the given time, and prints the number of bytes read. The
-/// SDK verifies the digests of every read.
+/// Runs a client process of the benchmark. The process warms up, checks the objects' content, and
+/// prints `ready`. After a line arrives on standard input, it reads for `arguments.seconds`, and
+/// prints the number of bytes read. The client library verifies the digests of every read.
 pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
     let client = connect(&arguments.endpoint).await?;
     let read = async |number: u64, buffer: Buffer| {
@@ -397,7 +398,8 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         });
     let read_count: u64 = try_join_all(readers).await?.into_iter().sum();
     println!("{}", read_count * OBJECT_BYTES as u64);
-    // Stay alive until the benchmark has read this process's CPU time and kills it.
+    // Stay alive until the benchmark kills this process, so that it can first read the CPU time
+    // from `/proc`.
     wait_for_line().await?;
     Ok(0)
 }

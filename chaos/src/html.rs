@@ -1,5 +1,5 @@
-//! Renders a run as a self-contained HTML page: a timeline of faults, latency and errors, followed
-//! by the text report.
+//! Renders a chaos test run as a self-contained HTML page. The page shows a timeline of faults,
+//! latencies and errors, followed by the text report.
 
 use crate::load::history::Record;
 use crate::report::RunReport;

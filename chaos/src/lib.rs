@@ -1,17 +1,18 @@
-//! The chaos test harness: runs a real cluster under load and faults, and checks that the store
+//! The chaos test harness. It runs a real cluster under load and faults, and checks that the store
 //! upheld its guarantees.
 //!
 //! [`run`] executes one test run, whose load and faults are derived from a random seed. [`cluster`]
-//! starts the processes, and [`load::workload`] records a [`load::history`] of what its clients
-//! observed. Meanwhile [`faults`] injects the faults that [`schedule`] has planned, using [`net`]
-//! for partitions.
+//! starts the processes. [`load::workload`] runs the clients, and records what they observed in a
+//! [`load::history`]. Meanwhile [`faults`] injects the faults that [`schedule`] has planned, using
+//! [`net`] for network partitions.
 //!
 //! Afterwards, [`checks::register`] and [`checks::listing`] check the history.
 //! [`checks::convergence`] and [`checks::disks`] check the stripes, [`checks::replicas`] checks the
 //! metadata, and [`resources`] checks the processes. [`report`] and [`html`] present the results.
 //!
-//! The history checkers assume only S3 semantics. [`checks::disks`] uses the production code's
-//! record decoders, but scans the segment files with its own code.
+//! The checkers are largely independent of the code under test. Those for the history assume only
+//! S3 semantics. [`checks::disks`] scans the data files with its own code, although it shares the
+//! storage node's record decoders.
 
 pub mod bounds;
 pub mod checks;

@@ -28,12 +28,14 @@ enum Command {
     Run(run::RunArguments),
     /// Measure the cluster's recovery times after severe failures, and compare each with its limit.
     Bounds(bounds::BoundsArguments),
-    /// Split a metadata group with many objects under load and check the result.
+    /// Split a metadata group that holds many objects while the cluster is under load, and check
+    /// the result.
     Split(split::SplitArguments),
     /// Under load, kill and wipe the hosts of a three-host cluster, then grow the cluster to five
     /// hosts.
     Hosts(hosts::HostsArguments),
-    /// Compare direct reads with reads through the gateway: rate, CPU time and traffic.
+    /// Compare direct reads (from storage nodes to the client) with reads through the gateway:
+    /// throughput, CPU time and network traffic.
     DirectReads(direct_reads::DirectReadsArguments),
     /// Internal: a client process of `direct-reads`.
     #[command(hide = true)]
@@ -47,7 +49,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let command = Arguments::parse().command;
-    // Enter the namespaces before spawning any threads, which would stay in the old namespaces.
+    // Enter the private network and mount namespaces before spawning any threads, because existing
+    // threads would stay in the old namespaces.
     let namespace_error = match &command {
         Command::Run(run_arguments)
             if run_arguments

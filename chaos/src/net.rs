@@ -1,12 +1,12 @@
-//! A private network for the run, in which processes can be partitioned from each other.
+//! A private network for a chaos test run, in which processes can be partitioned from each other.
 //!
 //! The harness re-executes itself in new network and mount namespaces, so that it leaves nothing
 //! behind, no matter how it exits. Each cluster process gets its own network namespace, connected
 //! to the harness's namespace by a veth pair.
 //!
-//! The harness's namespace acts as the router. A partition is a routing rule in that namespace,
-//! which silently drops traffic from one process to another, in one direction. The clients run in
-//! the harness's namespace, so they can still reach every process.
+//! The harness's namespace acts as the router. A partition is a set of routing rules there. Each
+//! rule silently drops the traffic from one process to another, in one direction. The clients run
+//! in the harness's namespace, so they can still reach every process.
 //!
 //! Requires root, `ip` (iproute2), `unshare` and `nsenter` (util-linux). Without them, the faults
 //! that need this network are skipped.
@@ -20,7 +20,6 @@ use std::process::{Command, Stdio};
 
 /// Set in the environment once the harness runs in its own namespaces.
 const IN_NAMESPACE_ENV: &str = "TENFOUR_CHAOS_INSIDE";
-/// Arguments to `unshare`.
 const UNSHARE_ARGS: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
 /// Address of the router, as seen by the cluster's processes.
 const ROUTER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
@@ -29,8 +28,8 @@ const ROUTER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 /// them, or on failure.
 pub fn enter_namespaces() -> Result<()> {
     if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
-        // Bring up loopback: it is down in a new namespace, and a cluster without per-process
-        // namespaces uses it for all its traffic.
+        // Bring up the loopback interface, which starts down in a new namespace. If the cluster's
+        // processes do not get their own namespaces, they use it for all their traffic.
         return run_command("ip", &["link", "set", "lo", "up"], "");
     }
     if !rustix::process::geteuid().is_root() {
@@ -126,8 +125,8 @@ impl TestNetwork {
             .join(",")
     }
 
-    /// Starts dropping traffic for each (source process, destination process) pair in `blocked_pairs`.
-    /// `partition_id` distinguishes concurrent partitions.
+    /// Starts dropping traffic. Each entry of `blocked_pairs` names a source process and a
+    /// destination process. `partition_id` must be unique among concurrent partitions.
     pub fn start_partition(
         &self,
         partition_id: u16,
@@ -154,7 +153,6 @@ impl TestNetwork {
         Ok(partition)
     }
 
-    /// Ends a partition.
     pub fn end_partition(&self, partition: Partition) -> Result<()> {
         run_command(
             "ip",

@@ -1,4 +1,4 @@
-//! Statistics of a run, and their text report.
+//! Statistics of a chaos test run, and its text report.
 
 use crate::checks::Violation;
 use crate::checks::disks::DiskReport;
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// All results of a run.
 pub struct RunReport {
     pub seed: u64,
-    /// Duration of the load.
+    /// How long the workload ran.
     pub load_duration: Duration,
     pub history: Vec<Record>,
     pub faults: Vec<InjectedFault>,
@@ -21,7 +21,8 @@ pub struct RunReport {
     pub recovery_time: Option<Duration>,
     /// Time from the last fault until every stripe was known to have all its shards intact.
     pub repair_time: Option<Duration>,
-    /// Number of successful reads in the final pass over all keys and endpoints.
+    /// Number of successful reads in the final pass, which reads every key through every gateway
+    /// and protocol after the faults have ended.
     pub final_read_count: usize,
     /// The cluster's reported health, sampled during the load.
     pub health_samples: Vec<HealthSample>,
@@ -36,7 +37,7 @@ pub struct RunReport {
     pub aborted_upload_count: usize,
     /// Number of Raft terms in which a leader was elected, summed over all metadata groups.
     pub elected_term_count: usize,
-    /// Result of the disk check after shutdown.
+    /// Result of comparing the disks with the metadata after the cluster was shut down.
     pub disk_report: DiskReport,
     pub violations: Vec<Violation>,
 }
@@ -44,15 +45,15 @@ pub struct RunReport {
 /// Statistics for one type of operation.
 #[derive(Default)]
 pub struct OperationStats {
-    /// Count per outcome.
+    /// Number of operations with each outcome, such as "ok" or "failed".
     pub count_by_outcome: BTreeMap<&'static str, usize>,
-    /// Sorted latencies, in µs, of the operations that succeeded or were rejected (outcomes "ok"
-    /// and "refused").
+    /// Sorted latencies, in µs, of the operations that succeeded ("ok") or were rejected
+    /// ("refused").
     pub latencies_us: Vec<u64>,
 }
 
 impl OperationStats {
-    /// Returns the latency at the given quantile.
+    /// Returns the latency at `quantile`, which ranges from 0 to 1.
     pub fn latency_quantile_ms(&self, quantile: f64) -> f64 {
         let last_index = self.latencies_us.len().saturating_sub(1);
         let index = (last_index as f64 * quantile).round() as usize;
@@ -84,7 +85,7 @@ impl RunReport {
         stats_by_kind
     }
 
-    /// Returns (injected count, skipped count) for each fault kind.
+    /// Returns, for each kind of fault, how many were injected and how many were skipped.
     pub fn fault_counts_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
         let mut counts_by_kind: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
         for fault in &self.faults {
@@ -99,8 +100,8 @@ impl RunReport {
         counts_by_kind
     }
 
-    /// Returns the longest gap between two operations that succeeded or were rejected (outcomes
-    /// "ok" and "refused").
+    /// Returns the longest time in which no operation succeeded or was rejected, measured between
+    /// two that did.
     pub fn longest_outage_ms(&self) -> f64 {
         let mut completion_times_us: Vec<u64> = self
             .history

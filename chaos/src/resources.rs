@@ -16,7 +16,7 @@ const DESCRIPTOR_GROWTH_MAX: u64 = 200;
 /// Maximum resident memory of a process: twice the size of its buffer pools.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
 
-/// Time within which a process must exit after a wipe fault has removed its data directory.
+/// A wipe fault removes a process's data directory. The process must then exit within this time.
 const WIPE_EXIT_TIMEOUT_US: u64 = 60_000_000;
 
 /// Resource usage of one process.
@@ -25,8 +25,8 @@ pub struct ProcessUsage {
     pub pid: i32,
     /// Resident memory.
     pub memory_kib: u64,
-    /// Number of open file descriptors. The metadata store's table files are not counted, because
-    /// each metadata group may keep up to 900 of them open.
+    /// Number of open file descriptors. The table files of the metadata database are not counted,
+    /// because each metadata group may keep up to 900 of them open.
     pub descriptors: u64,
 }
 
@@ -102,9 +102,11 @@ pub fn check_usage(
     violations
 }
 
-/// Reports panics, and process exits that no injected fault caused, including exits during
-/// shutdown. `run_start_unix_us` is the start of the run, in µs since the Unix epoch. The times in `faults`
-/// are relative to it.
+/// Reports panics, and process exits that no injected fault caused. A process that has to be killed
+/// at shutdown is reported too.
+///
+/// The times in `faults` are relative to `run_start_unix_us`, the start of the run in µs since the
+/// Unix epoch.
 pub fn check_exits(
     cluster: &Cluster,
     faults: &[InjectedFault],
@@ -122,7 +124,7 @@ pub fn check_exits(
     violations
 }
 
-/// Returns the process exits that no fault explains.
+/// Returns a description of each process exit that no fault explains.
 fn unexplained_exits(
     exit_log_lines: &[String],
     faults: &[InjectedFault],
@@ -147,8 +149,8 @@ fn unexplained_exits(
     let is_explained = |line: &String| {
         let exited_at_failpoint = line.contains("TENFOUR_STOP_AT")
             && faults_of_kind(&[FaultKind::StopGateway]).any(|fault| mentions_victim(line, fault));
-        // A wipe fault explains an exit: a server exits when its data directory is removed, and
-        // restarts with empty state.
+        // A process exits when a wipe fault removes its data directory, and then restarts with
+        // empty state. Such an exit is expected.
         let exited_soon_after = |fault: &InjectedFault| {
             let elapsed_us = parse_log_timestamp(line)
                 .and_then(|logged_us| logged_us.checked_sub(run_start_unix_us + fault.at));

@@ -1,6 +1,9 @@
 //! Executes one chaos test run: starts a cluster, applies load and faults, reads everything back,
-//! and checks the invariants. `docs/TESTING.md` defines the invariants and their ids, such as I7
-//! and I9.
+//! and checks the invariants. `docs/TESTING.md` defines the invariants. Those named here are I7
+//! (availability), I9 (process stability) and I13 (accurate health reports).
+//!
+//! A gateway serves the S3 API. It erasure-codes object data into stripes, whose shards are stored
+//! on the nodes.
 
 use crate::checks;
 use crate::checks::Violation;
@@ -37,12 +40,13 @@ use tenfour_daemon::connect::read_local_cluster_section;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-/// Time for which the load runs before the first fault, and again after the last.
+/// How long the load runs before the first fault, and again after the last.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
 /// Minimum time to wait for all stripes to be repaired, even if `REPAIR_TIMEOUT` has already passed
 /// since the last fault.
 const MIN_REPAIR_WAIT: Duration = Duration::from_secs(20);
-/// Clients behind the fault-injecting proxy get ids that start just above this value.
+/// Each gateway gets one client behind a fault-injecting proxy. That client's id is this value plus
+/// the gateway's number.
 const PROXY_CLIENT_ID_BASE: u16 = 900;
 
 /// Options of `tenfour-chaos run`.
@@ -99,8 +103,8 @@ impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
     pub fn fault_kinds(&self) -> Result<Vec<FaultKind>> {
         let Some(fault_list) = &self.faults else {
-            // Omit `FillDisk` for a small cluster, which by design rejects writes while a node's
-            // only disk is full.
+            // Omit `FillDisk` for a small cluster. Such a cluster rejects writes by design while a
+            // node's only disk is full.
             let is_tolerated = |kind: &FaultKind| {
                 *kind != FaultKind::FillDisk || !is_small_cluster(self.nodes as usize)
             };
@@ -130,7 +134,7 @@ impl RunArguments {
 }
 
 /// Returns the binary under test: `explicit_path` if given, otherwise the `tenfour` next to this
-/// program. Under `cargo run`, that default binary is rebuilt first, since it could be stale.
+/// program. Under `cargo run`, first rebuilds the default binary, which could be stale.
 pub fn resolve_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
     let binary_path = match explicit_path {
         Some(explicit_path) => explicit_path.to_path_buf(),
@@ -151,7 +155,7 @@ pub fn resolve_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
     Ok(binary_path)
 }
 
-/// Builds `binary_path` with the same cargo profile as the running harness.
+/// Builds `binary_path` with the cargo profile that this program was built with.
 fn build_binary(cargo_path: &OsStr, binary_path: &Path) -> Result<()> {
     let profile = match binary_path
         .parent()
@@ -179,8 +183,10 @@ fn build_binary(cargo_path: &OsStr, binary_path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Executes a run, and returns the number of invariant violations. `namespace_error` is set if
-/// private namespaces are unavailable, in which case partitions and full disks cannot be injected.
+/// Executes a run, and returns the number of invariant violations.
+///
+/// `namespace_error` is set if private network and mount namespaces could not be created. Without
+/// them, the run cannot partition the network or fill disks.
 pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     let seed = arguments
         .seed
@@ -257,7 +263,7 @@ async fn run_cluster(
         gateway_count: arguments.gateways,
         is_isolated: fault_kinds.iter().any(|kind| kind.needs_namespaces()),
         is_cache_enabled: true,
-        // Shorten the lifecycle day, so that the gateways' daily repacking of small objects happens
+        // Gateways repack small objects once a day. Shorten their day, so that repacking happens
         // during the run.
         lifecycle_day: Some(Duration::from_secs(20)),
         should_encrypt_objects: encrypts_objects(seed),
@@ -304,7 +310,8 @@ async fn run_cluster(
     Ok(report)
 }
 
-/// Whether the run with this seed encrypts its objects. Such a run cannot use direct reads.
+/// Whether the run with this seed encrypts its objects. Such a run cannot use direct reads, in
+/// which the nodes write object data straight into the client's memory.
 fn encrypts_objects(seed: u64) -> bool {
     seed % 2 == 1
 }
@@ -314,7 +321,7 @@ fn save_faults(path: &Path, report: &RunReport) -> Result<()> {
     Ok(std::fs::write(path, lines?.join("\n") + "\n")?)
 }
 
-/// Removes the processes' data, but keeps their logs.
+/// Removes the data of the cluster's processes, but keeps their logs.
 pub fn remove_cluster_data(cluster_dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(cluster_dir)?
         .flatten()
@@ -335,8 +342,10 @@ pub fn remove_cluster_data(cluster_dir: &Path) -> Result<()> {
 }
 
 /// Runs the load and faults. Once the load has started, failures are reported as violations rather
-/// than errors. Returns the report, and the stripe table (the metadata of all stripes) if it could
-/// be read once the cluster was idle.
+/// than errors.
+///
+/// Returns the report and the final stripe table, which holds the metadata of all stripes. The
+/// table is `None` if it could not be read after the cluster became idle.
 async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
@@ -497,14 +506,14 @@ async fn run_workload(
     if let Err(error) = &restart_result {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }
-    // Overwrite the keys before the final reads, so that the old objects are garbage-collected
-    // while those reads run.
+    // Write through every endpoint before the final reads. The objects that these writes replace
+    // are then garbage-collected while the reads run.
     violations.extend(write_all(&endpoints, recorder, seed).await);
     let (final_read_count, read_violations) = read_all(&endpoints, recorder, seed).await;
     violations.extend(read_violations);
-    // The final reads start only when the load ends, so they cannot measure the recovery time.
-    // Instead, measure from the end of the faults until all processes were running again, or until
-    // the last failed operation if that was later.
+    // Recovery time starts when the faults end. It ends when all processes are running again, or at
+    // the last failed operation if that is later. The final reads cannot measure it, because they
+    // start only when the load ends.
     let recovery_time = restart_result
         .ok()
         .filter(|_| {
@@ -529,17 +538,19 @@ async fn run_workload(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // The tolerance check stops processes, so the cluster needs a full repair timeout again. If
-    // that check was skipped, the first repair has already timed out, so do not wait again.
+    // `verify_claimed_tolerance` stops processes, so the cluster needs a full repair timeout again.
+    // That check is skipped only if repair has already timed out. In that case, do not wait again.
     let repair_timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {
         Duration::ZERO
     };
     // Wait until the stripes of overwritten objects have left the stripe table. Such a stripe stays
-    // in the table while a reader or the latest backup may still need it. Once the gateways stop,
-    // the nodes garbage-collect its shards. If `final_stripe_table` still listed the stripe, the
-    // disk check would report those shards as missing.
+    // in the table while a reader or the latest backup may still need it.
+    //
+    // Once the gateways stop, the nodes garbage-collect the stripe's shards. If
+    // `final_stripe_table` still listed the stripe, the later check of the disks would report those
+    // shards as missing.
     let mut final_stripe_table = None;
     match convergence::wait_for_convergence(cluster, repair_timeout, true).await {
         Ok(mut convergence) => {
@@ -549,8 +560,9 @@ async fn run_workload(
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
-    // The convergence check sees only stripes that are in the table, so it cannot detect one that
-    // was garbage-collected by mistake. Read everything again; one endpoint is enough.
+    // `wait_for_convergence` checks only the stripes in the table, so it cannot detect a stripe
+    // that was garbage-collected by mistake. Read everything again to detect that. One endpoint is
+    // enough.
     if violations
         .iter()
         .all(|violation| violation.invariant != "I7")

@@ -1,14 +1,15 @@
 //! Plans a run's faults in advance, from its seed.
 //!
 //! The plan aims to keep at most four nodes, one metadata replica and one gateway faulty at any
-//! time. In a [small](is_small_cluster) cluster, only one node is faulty at a time.
+//! time. In a [small](is_small_cluster) cluster, only one node is faulty at a time. The process
+//! that a fault affects is its victim.
 //!
 //! A killed process counts as faulty until its supervisor is expected to have restarted it. A node
 //! with corrupted files counts as faulty for the rest of the run. A wiped node counts as faulty
 //! until its shards are expected to be rebuilt.
 //!
-//! An outage is a fault that exceeds the cluster's tolerance: it kills many nodes, or all
-//! processes. Each outage is injected alone, with a fault-free period before and after.
+//! An outage is a fault that the cluster cannot tolerate. It kills many nodes, or all processes.
+//! Each outage is injected alone, with a fault-free period before and after.
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -18,18 +19,20 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Maximum number of simultaneously faulty nodes: the erasure code tolerates four losses.
+/// Maximum number of simultaneously faulty nodes. The erasure code tolerates the loss of four
+/// shards per stripe.
 pub const FAULTY_NODES_MAX: usize = 4;
 /// Maximum number of faulty nodes that have lost data. The limit is two, not four, because a write
 /// made while nodes are down may place two shards of a stripe on one node.
 ///
-/// A write made while most nodes are down may place even more shards on one node. The fault
-/// injector then wipes no node until repair has redistributed that stripe's shards.
+/// If most nodes are down, a write may place even more shards on one node. This limit does not
+/// cover that case. Instead, the fault injector wipes no node until repair has redistributed those
+/// shards.
 pub const NODES_WITH_DATA_LOSS_MAX: usize = 2;
-/// Maximum number of nodes with flipped bits. The corruption may go undetected, and so unrepaired,
-/// until the data is read.
+/// Maximum number of nodes with flipped bits. Such corruption may not be detected or repaired until
+/// the data is read.
 const BIT_FLIP_NODES_MAX: usize = 1;
-/// Maximum number of nodes that one round of `KillNode` faults kills simultaneously.
+/// Maximum number of `KillNode` faults that start at the same time.
 const KILLED_AT_ONCE_MAX: usize = 4;
 /// Time allowed for a killed process to restart. The supervisor waits up to 10 s before restarting
 /// it.
@@ -39,33 +42,32 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
-/// How long a process still counts as faulty after a lasting fault, such as a pause or a partition,
-/// has ended.
+/// How long a process still counts as faulty after a lasting fault has ended. A lasting fault is
+/// one with a duration, such as a pause or a network partition.
 const LASTING_FAULT_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// Maximum duration of a lasting fault, such as a pause or a partition.
+/// Maximum duration of a lasting fault.
 const FAULT_DURATION_MS_MAX: u64 = 6000;
 /// Number of nodes killed by `KillMany`.
 const KILL_MANY_NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 5..=9;
-/// Interval between outages (`KillMany` and `KillAll`). They are scheduled backwards from the end
-/// of the run.
+/// Interval between outages (`KillMany` and `KillAll`). The last outage is placed near the end of
+/// the run, and the earlier ones precede it at this interval.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
 /// Fault-free time before and after an outage.
 const QUIET_TIME_BEFORE_AND_AFTER_OUTAGE: (Duration, Duration) =
     (Duration::from_secs(8), Duration::from_secs(25));
-/// Number of nodes that get a small dedicated disk, which `FillDisk` can fill. They are the
-/// highest-numbered nodes, and get the disk only if the cluster runs in private namespaces.
+/// Number of nodes that get a small dedicated disk, which `FillDisk` can fill. The highest-numbered
+/// nodes are chosen. These disks exist only if the cluster runs in private Linux namespaces.
 pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 /// Time between faults.
 const FAULT_INTERVAL_RANGE_MS: std::ops::Range<u64> = 400..3000;
 
-/// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may tolerate
-/// only one node failure. It may tolerate none while some shards are stored on disks other than
-/// their assigned ones.
+/// Whether a cluster has fewer nodes than the number of shards in a full stripe. Such a cluster may
+/// tolerate only one node failure. It may tolerate none while a shard is misplaced, that is, stored
+/// on a disk other than the one assigned to it.
 pub fn is_small_cluster(node_count: usize) -> bool {
     node_count < TOTAL_SHARDS
 }
 
-/// Kinds of faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
@@ -83,9 +85,9 @@ pub enum FaultKind {
     PauseGateway,
     /// Flip bits in the segment files of a running node.
     FlipBits,
-    /// Crash a gateway at a named failpoint during a PUT.
+    /// Crash a gateway during a PUT, at a failpoint (a crash location built into the code).
     StopGateway,
-    /// Remove the directory of a running node's disk.
+    /// Remove the data directory of a running node.
     WipeNode,
     /// Remove the data of a running metadata replica.
     WipeMeta,
@@ -142,8 +144,8 @@ impl FaultKind {
         matches!(self, Self::KillMany | Self::KillAll)
     }
 
-    /// Whether the fault makes a node's shards unavailable, or makes a gateway write shards to
-    /// disks other than their assigned ones.
+    /// Whether the fault makes a node's shards unavailable, or makes a gateway misplace shards.
+    /// Returns false for outages.
     pub fn affects_shards(self) -> bool {
         !self.causes_outage() && (self.victim_role() == "node" || self == Self::CutGateway)
     }
@@ -366,8 +368,8 @@ fn is_tolerable(
     };
     let is_bit_flip = |other: &PlannedFault| other.kind == FaultKind::FlipBits;
     let damages_data = |other: &PlannedFault| other.kind.damages_data();
-    // A process that already has an active fault gets no further fault, unless the active fault is
-    // a bit flip, which leaves the process running normally.
+    // Do not add a fault to a process that is still faulty. A bit flip does not count, because it
+    // leaves the process running normally.
     let is_victim_already_faulty = active_faults
         .iter()
         .any(|active_fault| !is_bit_flip(active_fault) && active_fault.victim == fault.victim);

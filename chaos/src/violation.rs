@@ -1,4 +1,4 @@
-//! Invariant violations, which both the checkers and the workloads report.
+//! The type with which chaos test workloads and checkers report a violated invariant.
 
 use serde::Serialize;
 
@@ -7,8 +7,8 @@ pub struct Violation {
     /// Id of the invariant in `docs/TESTING.md`, such as `I2`.
     pub invariant: &'static str,
     pub text: String,
-    /// Time of the violation in µs, on the clock of the operation history. It is 0 if no time
-    /// applies.
+    /// Time of the violation in µs, on the same clock as the recorded client operations. It is 0 if
+    /// the violation has no specific time.
     pub at: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Entry point: parses the command line, sets up logging, and dispatches the command.
 //!
-//! This module is in the library so that the commands are compiled only once for both the binary
-//! and the tests.
+//! This module is in the library, not the binary, so that the binary and the tests share one
+//! compilation of the commands.
 
 use crate::commands::operation::{self, Operation, format_error_chain, hosted_commands};
 use crate::commands::{config, generate, join, support, up};
@@ -17,9 +17,9 @@ use tenfour_daemon::process::removed::NodeRemovedError;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
-/// Exit status for a process that should not run: the configuration does not give this host the
-/// requested role, or the node was removed from the cluster. The service manager does not restart a
-/// process that exits with this status.
+/// Exit status for a server that should not run on this host. Either the configuration does not
+/// give the host the requested role, or the node was removed from the cluster. The service manager
+/// does not restart a process that exits with this status.
 const EXIT_NOT_CONFIGURED: u8 = 77;
 /// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
@@ -78,8 +78,8 @@ impl Command {
         matches!(self, Self::Meta(_) | Self::Node(_) | Self::Gateway(_))
     }
 
-    /// Whether the command writes files that only their owner may read: keys, objects, or the
-    /// metadata, which holds all users' secret keys.
+    /// Whether the command writes files that only their owner may read. Such files hold keys,
+    /// objects or metadata. The metadata includes all users' secret keys.
     fn needs_private_umask(&self) -> bool {
         let writes_private_files = matches!(
             self,
@@ -129,9 +129,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Disables transparent huge pages if base pages are larger than 4 KiB. With 64 KiB pages, common
-/// on AArch64, a huge page is 512 MiB, and the allocator would take memory in steps of that size.
-/// Child processes inherit the setting.
+/// Disables transparent huge pages if base pages are larger than 4 KiB. With the 64 KiB pages that
+/// are common on AArch64, a huge page is 512 MiB. The allocator would then take memory in steps of
+/// that size. Child processes inherit the setting.
 fn disable_oversized_huge_pages() {
     if rustix::param::page_size() > 4096 {
         // Failure is harmless: the process only uses more memory.
@@ -139,9 +139,9 @@ fn disable_oversized_huge_pages() {
     }
 }
 
-/// Makes the process exit silently if standard output is closed early, as in `tenfour status |
-/// head`. The command may not have finished its work, so the process must not report success. It
-/// uses the exit status of a process killed by SIGPIPE.
+/// Installs a panic hook that exits silently if standard output is closed early, for example by
+/// `head`. The command may not have finished its work, so the exit status is not 0. It is that of a
+/// process killed by SIGPIPE.
 fn exit_on_broken_pipe() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic_info| {

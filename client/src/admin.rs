@@ -1,4 +1,4 @@
-//! A client for a gateway's admin API that returns each response as a stream of lines.
+//! A client for a gateway's admin API. Each response is read as a stream of lines.
 
 use crate::signed::{SignedHttpClient, SignedHttpConfig, UnsignedRequest};
 use crate::{Body, CONNECT_TIMEOUT, ClientError, FRAME_TIMEOUT, next_frame};

@@ -1,5 +1,6 @@
-//! Request bodies: in-memory bytes, files, or test data that is generated on the fly (a `Pattern`).
-//! A pattern of any size costs almost no memory or CPU, which suits load tests.
+//! HTTP request bodies. A body is in-memory bytes, a file, or a `Pattern`, which is test data
+//! generated on the fly. A pattern of any size costs almost no memory or CPU, which suits load
+//! tests.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -78,9 +79,9 @@ impl Pattern {
         }
     }
 
-    /// Returns up to `max_len` bytes of the pattern at `position`, without copying the shared
-    /// block. A chunk never crosses the end of the eight-byte seed prefix or of the block. Returns
-    /// an empty chunk at the end of the pattern.
+    /// Returns up to `max_len` bytes of the pattern, starting at `position`. The chunk ends early
+    /// at the end of the eight-byte seed prefix, or where the repeated block wraps around. Block
+    /// data is not copied. At the end of the pattern, the chunk is empty.
     fn chunk_at(&self, position: u64, max_len: usize) -> Bytes {
         let chunk_len = usize::try_from(self.len.saturating_sub(position))
             .unwrap_or(usize::MAX)
@@ -100,8 +101,8 @@ impl Pattern {
     }
 }
 
-/// Returns the block that all patterns repeat: pseudo-random bytes that are the same on every
-/// machine (splitmix64; Steele, Lea and Flood 2014).
+/// Returns the block that all patterns repeat. Its pseudo-random bytes come from splitmix64
+/// (Steele, Lea and Flood 2014), and are the same on every machine.
 fn pattern_block() -> &'static Bytes {
     static BLOCK: OnceLock<Bytes> = OnceLock::new();
     BLOCK.get_or_init(|| {

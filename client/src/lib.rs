@@ -72,8 +72,8 @@ use thiserror::Error;
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the start of a response. For a request that transfers data, `response_timeout` adds
-/// the transfer time.
+/// Timeout for the start of a response. For a request that transfers data, `response_timeout`
+/// extends it by the transfer time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest transfer rate that timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
@@ -252,8 +252,8 @@ impl S3 {
             .ok_or_else(|| ClientError::Malformed("the PUT response has no ETag header".to_owned()))
     }
 
-    /// Sends a GET for an object, or for a range of it (first and last byte, inclusive). Returns
-    /// the response with its body still unread.
+    /// Sends a GET for an object, and returns the response with its body still unread. `range`
+    /// gives the offsets of the first and last byte to read, both inclusive.
     pub async fn get(
         &self,
         key: &str,
@@ -365,8 +365,8 @@ impl S3 {
             .map(drop)
     }
 
-    /// Returns one page of a ListObjectsV2 listing. `continuation_token` is the previous page's continuation
-    /// token.
+    /// Returns one page of a ListObjectsV2 listing. To get a later page, pass the previous page's
+    /// [`Listing::next`] as `continuation_token`.
     pub async fn list(
         &self,
         prefix: &str,

@@ -1,4 +1,4 @@
-//! Multipart uploads.
+//! Multipart uploads for the minimal HTTP client, [`S3`].
 
 use crate::{Body, ClientError, S3, read_body, unquote_etag, xml};
 use bytes::Bytes;
@@ -57,8 +57,8 @@ impl S3 {
         .into();
         let response_body = read_body(self.signed_client.send(request).await?.into_body()).await?;
         let text = String::from_utf8_lossy(&response_body);
-        // If completion is slow, the server sends status 200 before it has finished, and reports
-        // any error in the body.
+        // CompleteMultipartUpload can fail with status 200. If it is slow, the server sends the
+        // status before it has finished, and reports any error in the body.
         match text.contains("<Error>") {
             true => Err(ClientError::Status {
                 status: StatusCode::OK,

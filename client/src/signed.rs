@@ -1,8 +1,8 @@
 //! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
 //!
 //! This module is independent of specific S3 operations. It builds paths without a URL library,
-//! because a library would resolve `.` and `..` segments in a key. The result would be a validly
-//! signed request for another object, another bucket, or the bucket itself.
+//! because a library would resolve `.` and `..` segments in a key. The request would then be
+//! validly signed, but address the wrong object or bucket.
 //!
 //! Invariants: a request is sent exactly as it was signed, and the signature covers every header
 //! except `Content-Length`. Paths contain only validated bucket names and keys.
@@ -23,9 +23,9 @@ use tokio::time::timeout;
 
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// `TCP_USER_TIMEOUT`: the connection is closed if data or keepalive probes stay unacknowledged for
-/// this long. The value is twice the time for which a healthy gateway may stop reading from the
-/// socket while it waits for storage nodes.
+/// The connection is closed if data or keepalive probes stay unacknowledged for this long. A
+/// healthy gateway may stop reading from the socket while it waits for storage nodes. This value is
+/// twice the longest such wait.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
@@ -310,7 +310,7 @@ pub(crate) fn object_path(bucket: &str, key: &str) -> Result<String, NameError> 
     ))
 }
 
-/// Canonicalizes a header value for SigV4.
+/// Trims a header value and collapses runs of whitespace, as SigV4 requires.
 fn collapse_spaces(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }

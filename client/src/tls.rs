@@ -22,8 +22,8 @@ use tokio_rustls::rustls::{
 
 /// Maximum number of idle connections in the pool.
 const IDLE_CONNECTIONS_MAX: usize = 256;
-/// Maximum number of response headers. It is larger than the number of headers that a gateway can
-/// store with an object, so that every object can be read back.
+/// Maximum number of headers in a response. It exceeds the number of metadata headers that an
+/// object can have, so that every object can be read back.
 const HEADERS_MAX: usize = 2048;
 
 /// A connection pool for one service, shared between clones.
@@ -112,9 +112,9 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Client
     }
 }
 
-/// A certificate verifier that behaves like rustls's, with one exception: the server may present a
-/// trusted CA certificate as its own. `openssl req -x509` creates such self-signed certificates,
-/// and other clients accept them.
+/// A certificate verifier that behaves like rustls's, with one exception: the server's own
+/// certificate may be a CA certificate, if it is in `trusted_certs`. `openssl req -x509` creates
+/// such self-signed certificates, and other clients accept them.
 #[derive(Debug)]
 struct CertVerifier {
     webpki_verifier: Arc<WebPkiServerVerifier>,
@@ -138,8 +138,8 @@ impl ServerCertVerifier for CertVerifier {
             now,
         );
         match result {
-            // rustls returns this error if the server presents a CA certificate as its own. At that
-            // point it has checked the validity period but not the server name, so check the name
+            // rustls returns this error if the server's own certificate is a CA certificate. By
+            // then it has checked the validity period, but not the server name. Check the name
             // here.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.trusted_certs.contains(end_entity) =>

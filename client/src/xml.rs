@@ -3,7 +3,8 @@
 use crate::ClientError;
 pub(crate) use tenfour_types::xml::{element_text, elements};
 
-/// Checks that the document is well-formed and complete, and that its root element is `name`.
+/// Checks that the document is well-formed and complete, and that its root element is called
+/// `name`.
 pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
     tenfour_types::xml::has_complete_root(xml, name)
         .then_some(())

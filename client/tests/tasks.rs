@@ -1,5 +1,5 @@
-//! Checks at compile time that every SDK call can be spawned (`tokio::spawn`): its future and
-//! arguments are `Send`.
+//! Checks at compile time that every SDK call can run in a `tokio::spawn` task. This requires its
+//! future and its arguments to be `Send`.
 //!
 //! The calls are never run. `every_public_call_is_covered` checks that no public call is missing
 //! from this file.

@@ -1,8 +1,9 @@
 //! The web console's static files, which the gateway serves under `/-/console/`.
 //!
-//! The entry point is [`find_asset`], which looks up an embedded file by its path. The directory `web`
-//! holds the sources, and `dist` holds the bundle that the script `tools/console` builds. `dist` is
-//! committed, so that building tenfour does not require Node.js.
+//! The entry point is [`find_asset`], which looks up an embedded file by its path.
+//!
+//! The console's sources are in `web`. The script `tools/console` builds them into `dist`. That
+//! directory is committed, so that building tenfour does not require Node.js.
 
 /// A static file of the console.
 #[derive(Debug)]

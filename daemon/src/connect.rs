@@ -1,4 +1,5 @@
-//! Selects the cluster for a command or process, and connects to its metadata service.
+//! Determines which cluster a command or process should use, and connects to that cluster's
+//! metadata service.
 
 use crate::config::{self, ClusterSection, CommonConfig, Plan};
 use crate::files::PathContext;
@@ -15,18 +16,20 @@ pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum delay between attempts after an error that an operator must fix.
 const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// A new cluster needs a moment to bootstrap, so only a longer wait is logged.
+/// How long to wait before warning that the cluster is not bootstrapped. A new cluster always needs
+/// a moment.
 const BOOTSTRAP_WARNING_DELAY: Duration = Duration::from_secs(5);
 
-/// Default directory of `tenfour up`.
+/// Default data directory of `tenfour up`, which runs a cluster on a single machine.
 const DEFAULT_DATA_DIR: &str = "tenfour-data";
 /// Configuration files in `/etc/tenfour` that commands try, in order. `gateway.toml` comes first,
-/// because node and metadata files do not give the master key file or the metrics socket.
+/// because some commands need the path of the master key file or of the metrics socket. `meta.toml`
+/// and `node.toml` have neither.
 const CONFIG_FILE_SEARCH_ORDER: [&str; 4] =
     ["gateway.toml", "cluster.toml", "meta.toml", "node.toml"];
 
-/// Options that select the cluster to which a command connects directly. The user must be able to
-/// read the cluster key.
+/// Options that select the cluster for a command. The command connects directly to the metadata
+/// replicas, so the user must be able to read the cluster key file.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClusterOptions {
     /// Data directory of a cluster run by `tenfour up` [default: ./tenfour-data, if it exists].
@@ -69,13 +72,15 @@ impl ClusterOptions {
 pub struct ClusterLocation {
     /// Data directory of a cluster run by `tenfour up`.
     pub data: PathBuf,
-    /// Configuration file of any process of the cluster, which takes precedence over `data`.
+    /// Configuration file of any process of the cluster. If set, it takes precedence over the data
+    /// directory.
     pub config: Option<PathBuf>,
 }
 
 impl ClusterLocation {
-    /// Returns the cluster's connection settings. Also applies their process-wide options, such as
-    /// `timeout_scale` and the feature level, to this process.
+    /// Returns the cluster's connection settings, which are its `[cluster]` section. Also applies
+    /// the section's process-wide options, such as `timeout_scale` and the feature level, to this
+    /// process.
     pub fn load_cluster_section(&self) -> Result<ClusterSection> {
         let (mut section, config_path) = match &self.config {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
@@ -90,7 +95,7 @@ impl ClusterLocation {
     }
 }
 
-/// Returns the connection settings of the single-machine cluster in the directory `root`. This
+/// Returns the connection settings of the single-machine cluster in the given data directory. This
 /// works even while another process is running the cluster.
 pub fn read_local_cluster_section(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
@@ -118,8 +123,8 @@ pub fn read_local_cluster_section(root: &Path) -> Result<ClusterSection> {
     ))
 }
 
-/// Builds the `[cluster]` section for the single-machine cluster that `plan` describes, whose
-/// directory is `root`.
+/// Builds the `[cluster]` section for a single-machine cluster. `plan` holds the cluster's id and
+/// addresses, as saved by `tenfour up`.
 pub(crate) fn cluster_section_from_plan(
     root: &Path,
     plan: &Plan,
@@ -289,8 +294,8 @@ mod tests {
                 && wrong_key_error.contains("cluster.key"),
             "{wrong_key_error}"
         );
-        // With backoff, the attempts start at 0, 100, 300, 700, 1,500 and 3,100 ms at the earliest,
-        // and the sixth is past the 2 s deadline.
+        // With backoff, the attempts start no earlier than 0, 100, 300, 700, 1,500 and 3,100 ms.
+        // The sixth attempt is past the 2 s deadline, so there is no seventh.
         assert!(
             (1..=6).contains(&attempt_count.load(Ordering::Relaxed)),
             "expected 1 to 6 connection attempts with backoff, but counted {attempt_count:?}"

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// A health check failed. The reason was already printed to stdout, which monitoring systems read.
+/// A health check failed. The reason was already printed to stdout, where monitoring systems expect
+/// it.
 #[derive(Debug)]
 pub struct CheckFailed;
 

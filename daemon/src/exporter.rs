@@ -1,9 +1,9 @@
 //! `tenfour exporter`: serves the cluster's state and the gateways' metrics to Prometheus.
 //!
-//! One exporter per cluster is enough, because the nodes report their state to the metadata
+//! One exporter per cluster is enough, because the storage nodes report their state to the metadata
 //! replicas. The exporter can run on any machine that can reach the replicas. However, it can read
-//! a gateway's metrics only if it runs on that gateway's machine, as the same user. No state is
-//! kept between scrapes, so running several exporters is harmless.
+//! a gateway's metrics only if it runs on the same machine and as the same user as that gateway. No
+//! state is kept between scrapes, so running several exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterLocation, ClusterOptions, connect};
@@ -24,11 +24,12 @@ use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-/// Timeout for the metadata queries of a scrape; below Prometheus's default of 10 s.
+/// Timeout for the metadata queries of a scrape. It is below Prometheus's default scrape timeout of
+/// 10 s.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for each of the two slow steps of a scrape: waiting for node heartbeats, and scanning
-/// for misplaced shards. It is not multiplied by `timeout_scale`, because Prometheus's own timeout
-/// is fixed.
+/// for shards that are on the wrong disk. The `timeout_scale` option does not apply, because
+/// Prometheus's own timeout is fixed.
 const SCRAPE_STEP_TIMEOUT: Duration = Duration::from_secs(3);
 const BUCKET_USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -128,8 +129,8 @@ impl Exporter {
             LifecycleProgress::fetch(metadata),
         );
         let health = health?;
-        // This must be the last await. If the scrape timed out after `page.add_health`, `scrape`
-        // would add a second, conflicting health state to the page.
+        // This must be the last await. On a timeout, `scrape` adds a health state of its own to the
+        // page, which would conflict with one that `page.add_health` had already added.
         self.add_bucket_metrics(metadata, page).await;
         page.add_health(&health);
         page.add_backups(&backups);
@@ -158,7 +159,8 @@ pub fn gateway_metrics_sockets(cluster: &ClusterLocation) -> Result<Vec<PathBuf>
     let Some(config_path) = &cluster.config else {
         return counter_sockets(&cluster.data);
     };
-    // `--config` may name a node's or replica's file, in which case there is no gateway to query.
+    // `--config` may name the file of a storage node or metadata replica. Then there is no gateway
+    // to query.
     let gateway_file = config::read_process_config::<GatewayFile>(config_path, None).ok();
     Ok(gateway_file
         .and_then(|gateway| gateway.counters)

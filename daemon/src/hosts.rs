@@ -1,16 +1,17 @@
 //! Resolves listen addresses, which operators give as IP addresses or host names.
 //!
-//! A host name is resolved immediately, and must resolve to an address of this machine. Except for
-//! `localhost`, that address must not be loopback. On some systems, such as Debian, `/etc/hosts`
-//! maps the machine's own name only to loopback. In that case, services that authenticate all peers
-//! listen on all addresses instead.
+//! A host name is resolved immediately, and must resolve to an address of this machine. A loopback
+//! address is accepted only for the name `localhost`.
+//!
+//! On some systems, such as Debian, `/etc/hosts` maps the machine's own name only to loopback.
+//! There, a service that authenticates its peers listens on the wildcard address instead of
+//! failing.
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
 use tenfour_rdma::{listen_addresses_for_name, reachable_addresses};
 use tenfour_types::{HostPort, is_host_name};
 
-/// Resolves a listen address.
 pub fn listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),
@@ -18,8 +19,8 @@ pub fn listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     }
 }
 
-/// Like `listen_address`, for a service that authenticates its peers. Returns the wildcard
-/// address if the machine's own name resolves only to loopback.
+/// Like `listen_address`, but returns the wildcard address if the machine's own name resolves only
+/// to loopback. Use it only for a service that authenticates its peers.
 pub fn listen_address_or_wildcard(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// Maximum lifetime of a connection, which carries one request. The limit keeps slow clients from
-/// using up all connections.
+/// Maximum lifetime of a connection. Each connection carries one request. The timeout keeps slow
+/// clients from occupying all `CONNECTIONS_MAX` connections.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 32;
 /// Pause after a failed `accept(2)`.

@@ -1,4 +1,5 @@
-//! An in-process gateway through which admin commands access the nodes. It serves no clients.
+//! An in-process gateway through which admin commands access the storage nodes. It serves no S3
+//! clients.
 
 use crate::config::ClusterSection;
 use crate::process::wait_for_shutdown_signal;
@@ -7,7 +8,6 @@ use tenfour_gateway::jobs::COMMAND_GATEWAY_SUFFIX;
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_rdma::Fabric;
 
-/// Starts an in-process gateway that serves no clients.
 pub async fn start_internal_gateway(section: &ClusterSection, fabric: Fabric) -> Result<Gateway> {
     Ok(Gateway::start(gateway_config(section, fabric)?).await?)
 }
@@ -33,9 +33,9 @@ pub async fn with_internal_gateway<T>(
     with_gateway(gateway_config(section, fabric)?, work).await
 }
 
-/// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or a
-/// signal interrupts it, because its lease in the metadata service would otherwise remain and delay
-/// garbage collection.
+/// Runs `work` with an in-process gateway, and then shuts the gateway down, even after an error or
+/// a signal. Every gateway holds a lease in the metadata service, and an abandoned lease would
+/// delay garbage collection.
 pub async fn with_gateway<T>(
     mut config: GatewayConfig,
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,

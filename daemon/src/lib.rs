@@ -1,8 +1,8 @@
 //! Turns configuration into running servers: metadata replicas, storage nodes, gateways and the
 //! exporter. This crate contains no protocol logic.
 //!
-//! Start at [`process`], which wires up and runs each server from its [`config`] file. [`local`]
-//! supervises a whole cluster on one machine, and [`connect`] and [`internal_gateway`] give
+//! Start reading at [`process`], which wires up and runs each server from its [`config`] file.
+//! [`local`] supervises a whole cluster on one machine. [`connect`] and [`internal_gateway`] give
 //! commands access to a running cluster.
 
 pub mod config;

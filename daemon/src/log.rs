@@ -25,23 +25,23 @@ use tracing_subscriber::registry::{LookupSpan, Registry, Scope};
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Overrides the default log filter.
+/// Environment variable that overrides the default log filter.
 const FILTER_ENV_VAR: &str = "TENFOUR_LOG";
-/// Sets the log format, like the `log_format` option.
+/// Environment variable that sets the log format, like the `log_format` option.
 const FORMAT_ENV_VAR: &str = "TENFOUR_LOG_FORMAT";
 /// Default log level of server processes.
 pub const SERVER_DEFAULT_LEVEL: &str = "info";
 /// Default log levels of noisy libraries. An explicit directive for a library in the log filter
 /// overrides its default.
 const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
-/// Output of the `s3s` library is never logged. On a signature mismatch, `s3s` logs the expected
-/// signature, which would let readers of the log impersonate any user. The library also logs every
-/// rejected request as an error.
+/// The log target of the `s3s` library, whose output is never logged. On a signature mismatch,
+/// `s3s` logs the expected signature, which would let readers of the log impersonate any user. The
+/// library also logs every rejected request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
-/// Pairs each crate name from an earlier release with the crates that were later split from that
-/// crate. A log filter that names the original crate also applies to the newer crates, so existing
-/// filters keep working.
+/// Crates that were split after an earlier release, each with the new crates that came from it. A
+/// log filter that names the original crate also applies to the new crates, so existing filters
+/// keep working.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ("tenfour_cli", &["tenfour_daemon"]),
     ("tenfour_metadata", &["tenfour_metadata_client"]),
@@ -91,7 +91,8 @@ impl LogFormat {
     }
 }
 
-/// Applies the `log_level` and `log_format` options. Unset options fall back to the environment.
+/// Applies the `log_level` and `log_format` options. An unset option falls back to its environment
+/// variable.
 pub fn apply_log_options(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
     let filter = match level {
         Some(level) => parse_filter("log_level", level)?,
@@ -115,8 +116,8 @@ pub fn validate_level(level: &str) -> Result<()> {
     parse_filter("log_level", level).map(drop)
 }
 
-/// Initializes logging at `default_level`, unless `TENFOUR_LOG` overrides it. With JSON or journal output,
-/// also installs a panic hook that formats panics the same way.
+/// Initializes logging at `default_level`, unless `TENFOUR_LOG` overrides it. If the output is JSON
+/// or goes to the journal, also installs a panic hook that formats panics like log lines.
 pub fn init(default_level: &str) -> Result<()> {
     let directives = std::env::var(FILTER_ENV_VAR).unwrap_or_else(|_| default_level.to_owned());
     let has_priority_prefix = stderr_is_journal();
@@ -151,7 +152,8 @@ pub fn init(default_level: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes a message for the user to standard error, bypassing the filter. Write errors are ignored.
+/// Writes a message for the user to standard error, bypassing the log filter. Write errors are
+/// ignored.
 pub fn report_info(text: &str) {
     write_to_stderr(Level::INFO, text);
 }
@@ -202,7 +204,7 @@ fn syslog_priority(level: Level) -> u8 {
     }
 }
 
-/// Prefixes each line with its priority.
+/// Prefixes each line with the syslog priority of `level`. Empty lines are dropped.
 fn with_priority_prefix(level: Level, text: &str) -> String {
     let lines = text.lines().filter(|line| !line.is_empty());
     lines
@@ -355,8 +357,8 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
             None => explicit_filter.with_default(level),
         };
     }
-    // Add the explicit directives last, so that a directive for a split-off crate overrides the
-    // level that it inherits from the original crate.
+    // Add the explicit directives last. A directive for a new crate then overrides the level that
+    // the crate inherits from its original crate.
     inherited_filter.extend(explicit_filter.iter());
     let explicit_filter =
         inherited_filter.with_default(explicit_filter.default_level().unwrap_or(LevelFilter::OFF));

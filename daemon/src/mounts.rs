@@ -1,12 +1,12 @@
 //! Lists mounted file systems, and prevents writing new data below a mount point whose disk is not
 //! mounted.
 //!
-//! An unmounted mount point looks like any other empty directory. The checks therefore rely on what
-//! the host declares (`/etc/fstab`, systemd mount units), and on the convention that disks are
-//! mounted below `/mnt` or `/media`.
+//! An unmounted mount point looks like any other empty directory. The checks therefore rely on the
+//! mount points that the host declares in `/etc/fstab` or in systemd mount units. They also rely on
+//! the convention that disks are mounted below `/mnt` or `/media`.
 //!
-//! Functions with a `root` parameter look up all system paths below that directory. It is `/`
-//! except in tests.
+//! Some functions take a system root directory, and look up all absolute paths below it. That
+//! directory is `/` except in tests.
 
 use anyhow::{Result, bail};
 use std::fs;
@@ -136,7 +136,7 @@ pub fn require_declared_mounts_present(dir: &Path) -> Result<()> {
 
 /// Fails if `dir` is at or below a mount point where nothing is mounted. Checks the declared mount
 /// points, and also directories below `/mnt` or `/media` that look like mount points. Call this
-/// before creating a disk or metadata store in `dir`.
+/// before creating a shard store or a metadata store in `dir`.
 pub fn require_disk_mounted(dir: &Path) -> Result<()> {
     DirLocation::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_disk_mounted())
 }
@@ -197,12 +197,14 @@ impl<'a> DirLocation<'a> {
         Ok(())
     }
 
-    /// Returns whether `dir` looks like an unmounted mount point. Only paths below `/mnt` or
-    /// `/media` can. Among `dir` and its ancestors below `/mnt` or `/media`, consider the deepest
-    /// one that exists. The result is true if that directory is empty, or if none exists.
+    /// Returns whether `dir` looks like it is at or below an unmounted mount point. This applies
+    /// only to paths below `/mnt` or `/media`.
     ///
-    /// Exception: if `dir` itself exists and is two or more levels below `/mnt` or `/media`, the
-    /// operator is assumed to have created it on purpose, even if it is empty.
+    /// Walks up from `dir` to the first directory that exists, stopping short of `/mnt` or
+    /// `/media`. Returns true if that directory is empty, or if there is none.
+    ///
+    /// Exception: `dir` itself may exist and be empty if it is two or more levels below `/mnt` or
+    /// `/media`. The operator is then assumed to have created it on purpose.
     fn looks_like_mount_point(&self) -> bool {
         let Some(relative_path) = MOUNT_POINT_PARENTS
             .iter()

@@ -10,7 +10,8 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::stripes::fetch_page;
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// Number of stripe table rows fetched and verified per batch.
+/// Number of stripes fetched and verified per batch. The metadata service stores one row per
+/// stripe.
 const STRIPES_PER_BATCH: u32 = 1024;
 
 /// Summary of the stripes' widths. A stripe's width is its number of intact shards.
@@ -72,9 +73,9 @@ async fn verify_rows(
             .into_iter()
             .zip(intact_counts)
             .partition(|(row, intact_count)| *intact_count == row.shape().total_shards());
-        // A shard reported as missing may have been moved, or deleted with its object, after the
-        // stripe's row was read. So reread the rows of degraded stripes. Verify a stripe once more
-        // if it has more shards on running nodes than were found intact.
+        // A shard that seems to be missing may have been moved, or deleted with its object, after
+        // the stripe's row was read. So reread the rows of degraded stripes. If a stripe now has
+        // more shards on running nodes than were found intact, verify it once more.
         let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
         let (confirmed_degraded_rows, rows_to_recheck): (Vec<_>, Vec<_>) =
@@ -105,8 +106,9 @@ fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     row.shards().filter(is_reachable).count()
 }
 
-/// Rereads each stripe's placement from the metadata service, and drops stripes that were deleted.
-/// Each row keeps the intact shard count that it is paired with.
+/// Rereads each stripe's shard locations from the metadata service, and drops stripes that were
+/// deleted. The number paired with each row is its intact shard count, which is passed through
+/// unchanged.
 async fn refresh_rows(
     metadata: &Metadata,
     rows: Vec<(StripeRow, usize)>,

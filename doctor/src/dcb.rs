@@ -21,7 +21,8 @@ const DCB_ATTR_IEEE_PFC: u16 = 2;
 const DCB_ATTR_IEEE_APP_TABLE: u16 = 3;
 const DCB_ATTR_IEEE_APP: u16 = 1;
 const IEEE_8021QAZ_APP_SEL_DSCP: u8 = 5;
-/// Size of `nlmsghdr`. A `dcbmsg` of `DCB_HEADER_BYTES` follows it.
+/// Size of `struct nlmsghdr`. It is followed by a `struct dcbmsg`, whose size is
+/// `DCB_HEADER_BYTES`.
 const NETLINK_HEADER_BYTES: usize = 16;
 const DCB_HEADER_BYTES: usize = 4;
 /// Timeout for the netlink response. This is only a safeguard, since the kernel responds
@@ -34,7 +35,7 @@ pub struct TrafficClasses {
     /// Bitmask of the priorities with Priority Flow Control (PFC) enabled; `None` if the driver
     /// does not report it.
     pub pfc_priorities: Option<u8>,
-    /// Pause frames sent and received, per priority.
+    /// For each priority, the number of pause frames sent and the number received.
     pub pause_frame_counts: [(u64, u64); 8],
     /// Maps DSCP values to priorities. If empty, the NIC uses only the VLAN priority.
     pub dscp_to_priority: BTreeMap<u8, u8>,
@@ -117,8 +118,9 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
     Ok(classes)
 }
 
-/// Parses `struct ieee_pfc`. The priority mask is at offset 1. Two arrays hold an 8-byte counter
-/// per priority: pause frames sent at offset 8, and received at offset 72.
+/// Parses `struct ieee_pfc`. The priority mask is at offset 1. The counts of pause frames sent are
+/// at offset 8, and the counts of those received at offset 72. Each is an array with one `u64` per
+/// priority.
 fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
     let counter_at = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));
@@ -131,8 +133,8 @@ fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     Some(())
 }
 
-/// Parses `struct dcb_app` entries, each a selector, a priority and a `protocol` field. Keeps only
-/// DSCP entries, whose `protocol` field holds the DSCP value.
+/// Parses `struct dcb_app` entries. Each has a selector, a priority and a `protocol` field. Keeps
+/// only the entries with the DSCP selector, in which `protocol` holds the DSCP value.
 fn parse_app_table(table: &[u8], classes: &mut TrafficClasses) {
     for (_, entry) in
         parse_attributes(table).filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE_APP)
@@ -211,8 +213,8 @@ mod tests {
         assert!(parse_response(&[0; 7]).is_err());
     }
 
-    /// The loopback device does not support DCB, so the kernel rejects a well-formed request with
-    /// `EOPNOTSUPP` (or `EPERM`), and not as malformed.
+    /// The loopback device does not support DCB. If the request is well formed, the kernel
+    /// therefore rejects it with `EOPNOTSUPP` or `EPERM`, and not with a parse error.
     #[test]
     fn kernel_can_parse_the_request() {
         let errno = query_traffic_classes("lo").unwrap_err().raw_os_error();

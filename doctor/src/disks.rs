@@ -17,7 +17,8 @@ use tenfour_node::store::SUPERBLOCK_FILE_NAME;
 use tenfour_report::units::ByteSize;
 
 const TOPIC: &str = "disks";
-/// Minimum free space of a metadata replica. Below this, the replica's writes will soon fail.
+/// Minimum free space in a metadata replica's directory. Below this, the replica's writes will soon
+/// fail.
 const METADATA_FREE_BYTES_MIN: u64 = 1 << 30;
 const NON_LOCAL_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
@@ -71,8 +72,8 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
 }
 
 /// Returns a fatal finding if the disk is not mounted, because its directory would then end up on
-/// the system disk. The disk also counts as unmounted if its configured capacity exceeds the file
-/// system's size. A node makes the same check at startup.
+/// the system disk. A new disk also counts as unmounted if its configured capacity exceeds the file
+/// system's size. A node makes the same checks at startup.
 fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let dir_path = disk.dir.display();
     if let Some((mount_point, declaring_file)) =
@@ -133,8 +134,8 @@ fn check_dir_ownership_and_space(
         })
     });
     match path_under_root.metadata() {
-        // If the user `tenfour` does not exist, the processes evidently run as another user, so
-        // ownership is not checked.
+        // Ownership is checked only if the user `tenfour` exists. Otherwise the processes must be
+        // running as some other user.
         Err(error)
             if error.kind() == ErrorKind::NotFound
                 && tenfour_uid.is_some()

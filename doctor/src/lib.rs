@@ -2,11 +2,12 @@
 //! affect a cluster, especially one that uses RDMA.
 //!
 //! Start reading at [`run`], which runs the checks and prints their findings. Host checks have a
-//! module for each subject, such as `devices`, `disks` and `limits`; `pair` checks the network path
-//! between two hosts.
+//! module for each subject, such as `devices`, `disks` and `limits`. The `pair` module checks the
+//! network path between two hosts.
 //!
-//! Each check reads files under a `HostRoot` (`/`, or a mock directory in tests) and returns
-//! `Finding`s. No check changes anything. A check that cannot be run is reported as a finding too.
+//! Each check reads files under a `HostRoot`, which is `/`, or a mock directory in tests. It
+//! returns its results as `Finding`s. No check changes anything. A check that cannot be run is
+//! reported as a finding too.
 
 mod block_device;
 mod dcb;
@@ -51,8 +52,8 @@ pub struct DoctorArguments {
     /// --serve` must be running on the other host.
     #[arg(long, value_name = "ADDRESS")]
     peer: Option<String>,
-    /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C. Without an address,
-    /// listen on port 9301.
+    /// Respond to `tenfour doctor --peer` on other hosts until Ctrl-C. Without an address, listen
+    /// on port 9301.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN_ADDRESS, conflicts_with = "peer",
           value_parser = parse_listen_address)]
     serve: Option<SocketAddr>,
@@ -65,7 +66,7 @@ pub struct DoctorArguments {
     /// Fail on warnings too.
     #[arg(long)]
     strict: bool,
-    /// Directory to use in place of `/`.
+    /// Directory to use in place of `/` when reading system files.
     #[arg(long, value_name = "DIR", default_value = "/", hide = true)]
     root: PathBuf,
 }
@@ -116,8 +117,8 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
 }
 
 /// Turns a failure to load the configuration files in /etc/tenfour into a finding. A permission
-/// error gets the severity `Unchecked`, because it is expected when `doctor` does not run as the
-/// servers' user. Any other error is fatal, since it would also keep the servers from starting.
+/// error is reported as `Unchecked`, because it is expected unless `doctor` runs as the same user
+/// as the servers. Any other error is fatal, since it would also keep the servers from starting.
 fn config_error_finding(error: &anyhow::Error) -> Finding {
     let mut io_errors = error
         .chain()
@@ -365,7 +366,7 @@ mod tests {
         );
     }
 
-    /// An empty root simulates a host on which nothing can be read.
+    /// An empty root directory simulates a host on which nothing can be read.
     #[test]
     fn checks_that_cannot_run_are_reported() {
         let (_dir, root) = fake_host(&[]);

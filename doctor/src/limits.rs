@@ -1,4 +1,8 @@
-//! Checks resource limits: locked memory, open files, huge pages and total memory.
+//! Checks resource limits: locked memory, open files, huge pages and total memory. A role is one of
+//! the tenfour processes that the host runs: metadata replica, node or gateway.
+//!
+//! Registered memory is memory that a process has registered for RDMA. An RDMA device pins it, so
+//! it counts against the memlock limit.
 
 use super::finding::Finding;
 use super::processes::Process;
@@ -31,7 +35,7 @@ struct ResourceLimits {
 enum LimitSource {
     /// A running process that belongs to tenfour's systemd service.
     RunningService,
-    /// The systemd unit file, used when the process is not running.
+    /// The systemd unit file. It is consulted only if the process is not running.
     UnitFile,
     /// The login shell's limits, which a manually started process inherits.
     Shell,
@@ -232,8 +236,8 @@ fn check_open_file_limit(role: &Role, limits: ResourceLimits) -> Finding {
     )
 }
 
-/// Adds to `finding` the commands that raise a limit. `systemd_option` and `limit_name` are that
-/// limit's names in systemd units and in limits.conf(5).
+/// Adds to `finding` the commands that raise a limit. `systemd_option` is the limit's name in
+/// systemd units, and `limit_name` is its name in limits.conf(5).
 fn with_limit_fix(
     finding: Finding,
     source: LimitSource,
@@ -286,8 +290,9 @@ fn check_huge_pages(
         );
         return Some(Finding::ok(TOPIC, text));
     }
-    // RDMA buffers request transparent huge pages with `madvise`, so setting `shmem_enabled` to
-    // `advise` is enough (kernel: Documentation/admin-guide/mm/transhuge.rst).
+    // RDMA buffers are shared memory that requests transparent huge pages (THP) with `madvise`. It
+    // is therefore enough to set `shmem_enabled` to `advise`. See
+    // Documentation/admin-guide/mm/transhuge.rst in the kernel.
     let thp_file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
     let Some(thp_modes) = root.read_text(thp_file) else {
         return Some(Finding::unchecked(

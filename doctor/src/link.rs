@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use tenfour_types::HostPort;
 
 const TOPIC: &str = "link";
-/// Smallest MTU that allows 4 KiB RDMA payloads: the kernel's `iboe_get_mtu`
-/// (include/rdma/ib_addr.h) reserves 96 bytes for headers.
+/// Smallest Ethernet MTU that allows 4 KiB RDMA payloads. The kernel reserves 96 bytes for headers
+/// (`iboe_get_mtu` in include/rdma/ib_addr.h).
 pub const MTU_MIN: u64 = 4096 + 96;
 /// `MTU_MIN` rounded up, as recommended in the manual.
 const MTU_RECOMMENDED: u64 = 4200;
@@ -140,7 +140,8 @@ fn check_inactive_port(root: &HostRoot, port: &RdmaPort, host_has_active_port: b
     }
 }
 
-/// Whether the interface is administratively down: `IFF_UP`, the lowest flag bit, is clear.
+/// Whether the interface is administratively down, which means that its lowest flag bit (`IFF_UP`)
+/// is clear.
 fn is_admin_down(root: &HostRoot, interface_name: &str) -> bool {
     let flags_hex = root.read_text(format!("sys/class/net/{interface_name}/flags"));
     let flags_hex = flags_hex
@@ -267,7 +268,7 @@ fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     Some(Finding::warning(TOPIC, text))
 }
 
-/// Checks that nodes and gateways listen on an address of an RDMA device; otherwise they cannot be
+/// Checks that nodes and gateways listen on an address of an RDMA device. Otherwise they cannot be
 /// reached over RDMA.
 fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
     let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(RdmaPort::addresses).collect();
@@ -275,7 +276,8 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
         return Vec::new();
     }
     let mut findings = Vec::new();
-    // A node has one listener for gateways and one for clients. Each needs an RDMA address.
+    // A node has one listener for gateways, and one for clients that read from it directly. Each
+    // needs an address of an RDMA device.
     let endpoints_by_listener = host_config.roles.iter().flat_map(|role| {
         [
             (role.name, "", &role.endpoints),

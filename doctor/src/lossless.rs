@@ -1,6 +1,11 @@
-//! Checks that RoCE traffic uses a lossless traffic class. Inspects the card's trust mode (whether
-//! it prioritizes packets by DSCP), its DSCP mapping, Priority Flow Control (PFC), Explicit
-//! Congestion Notification (ECN) and packet loss counters.
+//! Checks that RoCE traffic uses a lossless traffic class. Inspects these properties of the network
+//! card:
+//!
+//! - its trust mode, which says whether it prioritizes packets by their DSCP;
+//! - its mapping from DSCP values to priorities;
+//! - Priority Flow Control (PFC);
+//! - Explicit Congestion Notification (ECN);
+//! - its packet loss counters.
 
 use super::dcb::TrafficClasses;
 use super::devices::{Kind, RdmaPort};
@@ -21,7 +26,7 @@ const LOSS_COUNTER_NAMES: [&str; 5] = [
     "rcvd_seq_err",
 ];
 
-/// Runs all checks. `traffic_class` is the IP traffic class (ToS) byte of RDMA packets; its upper
+/// Runs all checks. `traffic_class` is the IP traffic class (ToS) byte of RDMA packets. Its upper
 /// six bits are the DSCP. `query_dcb_settings` returns an interface's Data Center Bridging (DCB)
 /// settings.
 pub fn check_lossless_roce(
@@ -174,9 +179,9 @@ fn check_card_qos(
     findings
 }
 
-/// Checks the ECN settings, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit
-/// Congestion Notification). ECN is enabled separately for the receiver (notification point,
-/// `roce_np`) and the sender (reaction point, `roce_rp`).
+/// Checks the ECN settings, which only NVIDIA's driver package exposes. ECN is enabled separately
+/// for the receiver (notification point, `roce_np`) and the sender (reaction point, `roce_rp`). See
+/// "Explicit Congestion Notification" at docs.nvidia.com.
 fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
     let enable_files = ["roce_np", "roce_rp"]
         .map(|ecn_role| format!("sys/class/net/{interface}/ecn/{ecn_role}/enable/{priority}"));

@@ -7,8 +7,9 @@ use super::root::HostRoot;
 use std::fs;
 
 const TOPIC: &str = "pci";
-/// Constants from the kernel's include/uapi/linux/pci_regs.h. `ACS_REDIRECT_BITS` are the bits of
-/// the ACS control register that redirect peer-to-peer traffic to the root complex.
+/// Constants from the kernel's include/uapi/linux/pci_regs.h. `ACS_REDIRECT_BITS` are bits of the
+/// ACS control register. If one is set, the bridge sends peer-to-peer traffic through the root
+/// complex.
 const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
 const ACS_CAPABILITY_ID: u32 = 0x0d;
 const ACS_CONTROL_OFFSET: usize = 6;
@@ -72,8 +73,9 @@ fn has_gpu(root: &HostRoot) -> bool {
     root.list_dir("sys/bus/pci/devices").iter().any(is_gpu)
 }
 
-/// GPUDirect RDMA needs either DMA-BUF, which NVIDIA's open kernel modules support, or a peer
-/// memory module (docs.nvidia.com, GPUDirect RDMA).
+/// Checks that RDMA cards can access GPU memory (GPUDirect RDMA). That needs either a peer memory
+/// module or DMA-BUF. NVIDIA's open kernel modules support DMA-BUF. See "GPUDirect RDMA" at
+/// docs.nvidia.com.
 fn check_gpudirect_support(root: &HostRoot) -> Finding {
     let driver_version = root
         .read_text("proc/driver/nvidia/version")

@@ -107,10 +107,12 @@ fn check_endpoint(
                  another port, or stop that process",
                 process.pid
             );
-            // Comment out the commands that stop the other process, since someone may depend on it.
+            // Suggest the commands that stop the other process only as shell comments, since
+            // someone may depend on that process.
             Finding::fatal(TOPIC, text).with_fix(match process.systemd_service(root) {
-                // If Docker publishes the port, only show the container. The service that owns
-                // docker-proxy is Docker itself, and stopping it would stop every container.
+                // If Docker publishes the port, only suggest a command that shows the container.
+                // docker-proxy belongs to the Docker service, and stopping that would stop every
+                // container.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
                 Some(service) => format!("# systemctl disable --now {service}"),
                 None => format!("# kill {}", process.pid),
@@ -163,8 +165,8 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
 
 /// Returns this host's IP addresses, or an empty list if they cannot be read.
 fn read_local_addresses(root: &HostRoot) -> Vec<IpAddr> {
-    // In `fib_trie`, a local address appears as a line such as `|-- 10.0.0.4`, followed by `/32
-    // host LOCAL`.
+    // In `/proc/net/fib_trie`, a local address takes two lines: one such as `|-- 10.0.0.4`, and
+    // then `/32 host LOCAL`.
     let fib_trie = root.read_text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = fib_trie.lines().map(str::trim).collect();
     let is_local_route = |line_pair: &&[&str]| {

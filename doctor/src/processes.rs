@@ -14,7 +14,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Returns the systemd system service (not a user service) that the process belongs to, if any.
+    /// Returns the systemd service that the process belongs to, if any. User services are ignored.
     pub fn systemd_service(&self, root: &HostRoot) -> Option<String> {
         let cgroup_text = root.read_text(format!("proc/{}/cgroup", self.pid))?;
         let system_cgroup_lines = cgroup_text

@@ -17,7 +17,7 @@ use tenfour_types::HostPort;
 #[derive(Default)]
 pub struct HostConfig {
     pub roles: Vec<Role>,
-    /// The cluster's addresses and key.
+    /// The `[cluster]` section: the metadata replicas' addresses and the cluster key file.
     pub cluster: Option<ClusterSection>,
     /// Whether any of the processes needs an RDMA device in order to start.
     pub needs_rdma: bool,
@@ -33,8 +33,8 @@ pub struct Role {
     pub name: &'static str,
     /// Listen addresses, excluding Unix sockets.
     pub endpoints: Vec<ListenEndpoint>,
-    /// Addresses on which clients read from a node directly, bypassing the gateway
-    /// (`client_listen`). Not included in `endpoints`.
+    /// A node's `client_listen` addresses, on which clients read from it directly, bypassing the
+    /// gateway. Not included in `endpoints`.
     pub client_endpoints: Vec<ListenEndpoint>,
     pub disks: Vec<Disk>,
     /// Memory that the process allocates with its configured options, in bytes.
@@ -159,8 +159,9 @@ impl HostConfig {
     }
 }
 
-/// Returns whether the file at `config_path` can configure the role `T::ROLE`. A shared
-/// (cluster-wide) file can configure every role; a single-process file is recognised by its keys.
+/// Returns whether the file at `config_path` can configure the role `T::ROLE`. The file shared by
+/// all hosts can configure every role. A single process's file configures one role, which is
+/// recognised by the options that it contains.
 fn configures_role<T: ProcessFile>(config_path: &Path) -> Result<bool> {
     let table = config::read_table(config_path)?;
     let file_role = match () {
@@ -179,7 +180,7 @@ trait ProcessRequirements {
     fn needs_rdma(&self) -> bool;
 }
 
-/// Returns whether any of these endpoints is unusable without an RDMA device.
+/// Returns whether any of these addresses is unusable without an RDMA device.
 fn requires_rdma_device(listen_addresses: &[String]) -> bool {
     listen_addresses
         .iter()

@@ -78,7 +78,7 @@ impl HostRoot {
     }
 }
 
-/// Creates a mock host from `(path, contents)` pairs.
+/// Creates a temporary root directory with the given files, each a `(path, contents)` pair.
 #[cfg(test)]
 pub fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostRoot) {
     let dir = tempfile::tempdir().unwrap();

@@ -6,7 +6,8 @@ use super::root::HostRoot;
 
 const KERNEL_TOPIC: &str = "kernel";
 const CLOCK_TOPIC: &str = "clock";
-/// Process names of time synchronisation daemons; the kernel truncates names to 15 characters.
+/// Process names of time synchronisation daemons. The kernel truncates these names to 15
+/// characters.
 const TIME_DAEMON_NAMES: [&str; 6] = [
     "chronyd",
     "ntpd",
@@ -48,8 +49,9 @@ fn check_kernel_version(root: &HostRoot) -> Finding {
     }
 }
 
-/// Checks that nodes may use io_uring. `io_uring_disabled` = 1 restricts it to members of
-/// `io_uring_group`; 2 disables it (Documentation/admin-guide/sysctl/kernel.rst).
+/// Checks that nodes may use io_uring. If the sysctl `kernel.io_uring_disabled` is 1, only members
+/// of `kernel.io_uring_group` may use it. If it is 2, nobody may. See
+/// Documentation/admin-guide/sysctl/kernel.rst.
 fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     if root.kernel_version()? < (5, 6) {
         return None;
@@ -127,7 +129,8 @@ fn check_time_daemon(root: &HostRoot, processes: &[Process]) -> Finding {
         .iter()
         .find(|process| TIME_DAEMON_NAMES.contains(&process.name.as_str()));
     match time_daemon {
-        // This file exists once the clock has been synchronised (systemd-timesyncd.service(8)).
+        // systemd-timesyncd creates its `synchronized` file once it has synchronised the clock
+        // (systemd-timesyncd.service(8)).
         Some(process)
             if process.name == "systemd-timesyn"
                 && !root.exists("run/systemd/timesync/synchronized") =>
@@ -139,8 +142,8 @@ fn check_time_daemon(root: &HostRoot, processes: &[Process]) -> Finding {
             CLOCK_TOPIC,
             format!("{} is synchronising the clock", process.name),
         ),
-        // If kthreadd (PID 2) is not visible, the process list is incomplete: this is a container,
-        // or other users' processes are hidden. A time daemon may be running unseen.
+        // If kthreadd (PID 2) is not visible, the process list is incomplete and may omit a time
+        // daemon. That happens in a container, or if other users' processes are hidden.
         None if root.read_text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
             CLOCK_TOPIC,
             "cannot check whether the clock is synchronised: the host's processes are not visible \

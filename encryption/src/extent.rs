@@ -3,12 +3,12 @@
 //! without decrypting the whole extent.
 //!
 //! An object's manifest (its list of extents) records each extent's length in plaintext bytes. The
-//! stored form is longer by [`TRAILER_BYTES`] per package: see [`stored_bytes`].
+//! stored extent is longer, by [`TRAILER_BYTES`] per package (see [`stored_bytes`]).
 //!
 //! A package decrypts only at the position where it was encrypted. The extent's key is derived from
-//! the object's data key, the stripe id and the extent's offset in the stripe. The package number
-//! and a last-package flag are authenticated. Packages therefore cannot be moved, swapped, dropped,
-//! or replayed from another stripe.
+//! the object's data key, the stripe id and the extent's offset in the stripe. Each package's
+//! authentication tag also covers its package number, and whether it is the last package. Packages
+//! therefore cannot be moved, swapped, dropped, or replayed from another stripe.
 //!
 //! Invariant: no nonce is reused with the same key. Each derived key belongs to one offset of one
 //! stripe, and a stripe is written only once.
@@ -97,8 +97,8 @@ impl ExtentEncryptor {
         }
     }
 
-    /// Encrypts the next package and appends it to `output`. `plaintext` must have
-    /// [`PACKAGE_PLAINTEXT_BYTES`] bytes, or fewer for the last package.
+    /// Encrypts the next package and appends it to `output`. `plaintext` must be
+    /// [`PACKAGE_PLAINTEXT_BYTES`] long, except that the last package may be shorter.
     pub fn encrypt_package(&mut self, plaintext: &[u8], is_last: bool, output: &mut Vec<u8>) {
         let start = output.len();
         output.resize(start + plaintext.len() + TRAILER_BYTES, 0);
@@ -199,8 +199,8 @@ impl ExtentDecryptor {
         ));
         let parse_nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
-            // Deliberate bug, enabled only by tests: skip the tag check. In counter mode,
-            // encrypting the ciphertext again yields the plaintext.
+            // Skip the tag check. This is a deliberate bug that only tests enable. AES-GCM uses
+            // counter mode, so encrypting the ciphertext again yields the plaintext.
             let ignored_tag = &mut [0; TAG_BYTES];
             let result = self.extent_key.seal_out_of_place_scatter(
                 parse_nonce()?,

@@ -6,8 +6,8 @@
 //!
 //! Invariant: no AES-GCM key is used twice. Each wrap operation derives a fresh AES-GCM key from
 //! the wrapping key and a random 192-bit salt. One wrapping key can therefore wrap any number of
-//! keys. Without this derivation, random 96-bit nonces would limit a wrapping key to 2³²
-//! operations. A busy cluster reaches that limit within days.
+//! keys. If the wrapping key were used directly with random 96-bit nonces, it would be safe for
+//! only 2³² operations. A busy cluster reaches that limit within days.
 
 use crate::data_key::KEY_BYTES;
 use crate::{DataKey, DecryptError};

@@ -1,7 +1,8 @@
-//! Checks that decryption rejects packages (separately authenticated chunks of ciphertext) that
-//! were modified, moved, dropped or replayed. The `planted-bugs` feature adds deliberate bugs that
-//! skip these checks. With that feature, the test also verifies that each bug lets its forgery
-//! through.
+//! Checks that decryption rejects forged packages. A package is a separately authenticated chunk of
+//! ciphertext. A forgery modifies, moves, drops or replays one.
+//!
+//! The `planted-bugs` feature adds deliberate bugs, each of which disables one check. With that
+//! feature, the test also verifies that each bug makes decryption accept the corresponding forgery.
 
 use tenfour_encryption::{DataKey, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES};
 use tenfour_types::bugs::Bug;

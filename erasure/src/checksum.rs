@@ -1,8 +1,9 @@
-//! Block checksums: one CRC-64/NVME per `CRC_BLOCK_BYTES` of a shard's payload.
+//! Block checksums for shards. A shard's payload is divided into blocks of `CRC_BLOCK_BYTES`, and
+//! each block has one CRC-64/NVME.
 //!
 //! CRC-64/NVME is the checksum that S3 clients send by default. The block CRCs can be combined into
 //! the object's CRC without a second pass over the data. A CRC detects only accidental corruption.
-//! To detect tampering, a BLAKE3 digest over the block CRCs is used, outside this module.
+//! Other modules detect tampering with a BLAKE3 digest over the block CRCs.
 //!
 //! Invariant: a [`BlockSums`] never allocates and never holds more than `CRC_BLOCKS_MAX` values.
 
@@ -45,9 +46,11 @@ const fn multiply_polynomials(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// Entry `[place][digit]` is `x^(8 · digit · 16^place)`: the factor that shifts a CRC past `digit ·
-/// 16^place` bytes. With this table, `shift_factor` needs one multiplication per hexadecimal digit
+/// Lookup table for `shift_factor`, which then needs only one multiplication per hexadecimal digit
 /// of its byte count.
+///
+/// Entry `[place][digit]` is `x^(8 · n)`, where `n = digit · 16^place`. Multiplying a CRC by this
+/// factor shifts it past `n` bytes.
 static SHIFT_FACTORS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
     // `base` is `x^(8 · 16^place)`, which starts as x^8.
@@ -65,8 +68,8 @@ static SHIFT_FACTORS: [[u64; 16]; 16] = {
     powers
 };
 
-/// Returns `x^(8 · n)`, the factor that shifts a CRC past `n` further bytes. To combine two CRCs,
-/// the first is multiplied by the factor for the length of the second byte string.
+/// Returns `x^(8 · byte_count)`, the factor that shifts a CRC past `byte_count` further bytes.
+/// `crc64_combine` multiplies the first string's CRC by the factor for the second string's length.
 const fn shift_factor(byte_count: u64) -> u64 {
     let mut factor = SHIFT_FACTORS[0][(byte_count & 15) as usize];
     let mut place = 1;
@@ -153,8 +156,8 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     )
 }
 
-/// A block does not match its checksum. Reading the same shard again rarely helps; reconstruct the
-/// data from other shards instead.
+/// A block does not match its checksum. Reading the same shard again rarely helps, so reconstruct
+/// the data from other shards instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} of the shard does not match its checksum")]
 pub struct BadBlock {

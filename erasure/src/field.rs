@@ -1,11 +1,11 @@
-//! GF(2^8) with the polynomial 0x11d, its tables, and the parity matrix of the 10+4 Reed-Solomon
-//! code.
+//! Arithmetic in the finite field GF(2^8), with the polynomial 0x11d. Also defines the parity
+//! matrix of the 10+4 Reed-Solomon code.
 //!
-//! All tables are computed from the polynomial at compile time. The arithmetic here is not
+//! All lookup tables are computed from the polynomial at compile time. The arithmetic here is not
 //! optimized, because the SIMD kernels process the bulk data.
 //!
 //! Invariant: [`PARITY_MATRIX`] is the matrix that `reed-solomon-erasure` and klauspost/reedsolomon
-//! use for 10+4. The matrix is part of the on-disk format, and a test compares it with that of
+//! use for 10+4. The matrix is part of the on-disk format. A test compares it with the matrix of
 //! `reed-solomon-erasure`.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
@@ -43,9 +43,10 @@ const fn multiply_naive(a: u8, b: u8) -> u8 {
 
 /// Exponential and logarithm tables for the generator 2.
 ///
-/// These tables occupy only a dozen cache lines. A full product table would save a step per
-/// multiplication, but encoding a stripe would evict such a large table from the L1 cache. The
-/// hundreds of lookups that it takes to plan a reconstruction would then miss the cache.
+/// These tables occupy only a dozen cache lines. A table of all 256×256 products would save a step
+/// per multiplication, but it would be evicted from the L1 cache whenever a stripe is encoded.
+/// Computing the coefficients of a reconstruction takes hundreds of lookups, which would then miss
+/// the cache.
 static POWER_TABLES: PowerTables = build_power_tables();
 
 struct PowerTables {
@@ -119,8 +120,9 @@ pub(crate) static NIBBLE_TABLES: [[[u8; 16]; 2]; 256] = {
     tables
 };
 
-/// Returns the 8×8 bit matrix with which `gf2p8affineqb` multiplies by `constant`. Byte `7 - i`
-/// selects the operand bits that form bit `i` of the product.
+/// Returns the 8×8 bit matrix that makes the GFNI instruction `gf2p8affineqb` multiply by
+/// `constant`. Byte `7 - i` of the matrix selects the operand bits that are XORed to form bit `i`
+/// of the product.
 #[cfg(any(target_arch = "x86_64", test))]
 const fn bit_matrix(constant: u8) -> u64 {
     let mut matrix = 0;
@@ -139,8 +141,9 @@ const fn bit_matrix(constant: u8) -> u64 {
     matrix
 }
 
-/// Returns two 16-entry lookup tables for multiplying by `constant`: the products with every low
-/// nibble, and with every high nibble.
+/// Returns two 16-entry lookup tables for multiplying a byte by `constant`. The first table is
+/// indexed by the byte's low nibble, and the second by its high nibble. The product is the XOR of
+/// the two entries.
 const fn nibble_tables(constant: u8) -> [[u8; 16]; 2] {
     let mut tables = [[0; 16]; 2];
     let mut nibble = 0;

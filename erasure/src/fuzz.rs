@@ -13,14 +13,16 @@ use crate::{
 /// Limit on the shard length, in multiples of `UNIT_BYTES`, so that a case takes only microseconds.
 const SHARD_UNITS_MAX: usize = 20;
 const UNIT_BYTES: usize = 64;
-/// Fills the output buffers and the bytes around them, so that stray writes can be detected.
+/// Byte value with which the output buffers and their surroundings are filled, so that stray writes
+/// can be detected.
 const CANARY: u8 = 0xa5;
 /// Number of input bytes that select the test case. The remaining bytes seed the shards' contents.
 const HEADER_BYTES: usize = 12;
 
 struct FuzzCase {
     present_mask: u16,
-    /// Indices of the shards to rebuild, in the order passed to the codec. They may be invalid.
+    /// Indices of the shards to rebuild, in the order passed to the codec. The list may be invalid,
+    /// for example because an index is repeated or out of range.
     requested_indices: Vec<usize>,
     shard_bytes: usize,
     /// The index of a shard that is longer than the others, and its number of extra bytes.
@@ -29,7 +31,8 @@ struct FuzzCase {
     output_misalignment: usize,
 }
 
-/// Encodes a stripe, drops shards and reconstructs them. Returns whether reconstruction succeeded.
+/// Encodes a stripe, drops some shards and reconstructs them, as the fuzz input `bytes` specifies.
+/// Returns whether reconstruction succeeded.
 pub fn reconstruct(bytes: &[u8]) -> bool {
     let Some((header, seed_bytes)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return false;
@@ -188,8 +191,9 @@ fn encode_and_verify_checksums(
     Ok(parity)
 }
 
-/// Runs the case with one codec, and returns the rebuilt shards in the order requested. Each input
-/// and output lies inside a larger buffer, at the offset given by the case's misalignment.
+/// Rebuilds the requested shards with one codec, and returns them in the order requested. Each
+/// input and output shard is placed inside a larger buffer, at the misaligned offset that `case`
+/// specifies.
 fn run_case(
     codec: &dyn Codec,
     case: &FuzzCase,

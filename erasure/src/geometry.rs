@@ -1,4 +1,5 @@
-//! Maps an object's bytes to positions in a stripe's data shards.
+//! Maps an object's bytes to positions in a stripe's data shards. A stripe is a part of an object
+//! that is erasure-coded as one unit.
 //!
 //! This module only does arithmetic, and owns no buffers. Data shard `i` holds `shard_bytes`
 //! contiguous bytes of the stripe, starting at offset `i * shard_bytes`. A byte range therefore
@@ -22,7 +23,7 @@ pub use crate::deprecated::whole_blocks;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StripeGeometry {
-    /// Object bytes in the stripe, 1 to `STRIPE_DATA_BYTES_MAX`.
+    /// Number of object bytes in the stripe, from 1 to `STRIPE_DATA_BYTES_MAX`.
     pub data_bytes: usize,
     /// Payload size of each shard: `data_bytes` divided by the number of data shards, rounded up by
     /// [`Shape::shard_bytes`].
@@ -66,8 +67,9 @@ impl StripeGeometry {
         })
     }
 
-    /// Maps `range` of the stripe's data to ranges within the data shards. The results are
-    /// non-empty and in order. `range` is clamped to the end of the stripe.
+    /// Returns the part of each data shard that `range` overlaps, in shard order. `range` is a byte
+    /// range of the stripe's data, and is clamped to the end of that data. No returned part is
+    /// empty.
     pub fn shard_ranges(&self, range: Range<usize>) -> impl Iterator<Item = ShardRange> + use<> {
         let geometry = *self;
         let end = range.end.min(self.data_bytes);

@@ -1,13 +1,13 @@
-//! MD5 of one stream, or of many streams in parallel. S3 clients expect the MD5 as the ETag.
+//! MD5 of one stream, or of many streams in parallel. S3 clients expect an object's MD5 as its
+//! ETag. MD5 provides no security here, because tampering is detected with BLAKE3.
 //!
-//! MD5 of a single stream is inherently slow: it takes 40 times as long as erasure coding the same
-//! data. However, hashing 16 streams takes hardly longer than hashing one. Callers with several
-//! streams should therefore update them together ([`Md5Lanes::update`]). MD5 provides no security
-//! here; BLAKE3 protects against tampering.
+//! MD5 of a single stream takes 40 times as long as erasure coding the same data. However, hashing
+//! 16 streams takes hardly longer than hashing one. Callers with several streams should therefore
+//! pass them to [`Md5Lanes::update`] together. The caller must collect those streams itself,
+//! because this module starts no threads and queues no input.
 //!
-//! This module starts no threads and queues no input; the caller collects the streams to update
-//! together. Invariant: the digest follows RFC 1321, no matter how the input is split or
-//! interleaved with other streams.
+//! Invariant: the digest follows RFC 1321, no matter how the input is split or interleaved with
+//! other streams.
 
 use std::fmt;
 
@@ -45,8 +45,9 @@ impl Md5 {
         self.start_partial_block(unconsumed_bytes);
     }
 
-    /// Hashes the next bytes, and also continues a CRC-64/NVME over them. `previous_crc` is the CRC
-    /// of the preceding bytes, and the result is the new CRC. Costs little more than the MD5 alone.
+    /// Like [`update`](Self::update), but also returns the CRC-64/NVME of the stream up to the end
+    /// of `bytes`. `previous_crc` is the CRC of the bytes before `bytes`. This costs little more
+    /// than the MD5 alone.
     #[must_use]
     pub fn update_with_crc(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_partial_block(bytes);
@@ -77,7 +78,8 @@ impl Md5 {
         let length_bits = self.total_bytes.wrapping_mul(8);
         let mut padding = [0; 2 * BLOCK_BYTES];
         padding[0] = 0x80;
-        // Padding: one 0x80 byte, zeros, and the length in the last 8 bytes of a block.
+        // The padding is one 0x80 byte followed by zeros. It ends 8 bytes before a block boundary,
+        // and the message length fills those 8 bytes.
         let padding_to_next_block = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.partial_block_len();
         let padding_bytes = if padding_to_next_block > BLOCK_BYTES {
             padding_to_next_block - BLOCK_BYTES
@@ -137,7 +139,7 @@ impl fmt::Debug for Md5 {
     }
 }
 
-/// Hashes several streams in parallel, one per SIMD lane. It wraps a *kernel*: the MD5
+/// Hashes several streams in parallel, one per SIMD lane. It wraps a *kernel*, which is the MD5
 /// implementation for one instruction set.
 #[derive(Debug)]
 pub struct Md5Lanes {
@@ -155,8 +157,8 @@ impl Md5Lanes {
     }
 
     /// Whether the kernel gives the same digests as sequential hashing. This is checked at run
-    /// time, because the kernel may never have been tested on this processor, and wrong digests
-    /// would cause valid uploads to be rejected.
+    /// time, because the kernel may never have been tested on this processor. Wrong digests would
+    /// cause valid uploads to be rejected.
     fn passes_self_test(&self) -> bool {
         let bytes: Vec<u8> = (0..=u8::MAX)
             .cycle()
@@ -215,8 +217,9 @@ impl Md5Lanes {
         self.kernel.lanes()
     }
 
-    /// Hashes the next bytes of each stream; equivalent to calling [`Md5::update`] on each, but
-    /// faster. Works best with at most [`Md5Lanes::lanes`] streams and inputs of equal length.
+    /// Hashes the next bytes of each stream. This is equivalent to calling [`Md5::update`] on each
+    /// stream, but faster. It is fastest with at most [`Md5Lanes::lanes`] streams and inputs of
+    /// equal length.
     pub fn update(&self, streams: &mut [(&mut Md5, &[u8])]) {
         for (md5, bytes) in streams.iter_mut() {
             *bytes = md5.fill_partial_block(bytes);

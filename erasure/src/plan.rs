@@ -1,8 +1,9 @@
-//! Computes the coefficients with which lost shards are reconstructed.
+//! Computes a plan, which holds the coefficients that reconstruct the lost shards of a 10+4
+//! Reed-Solomon stripe. All sums and products are in GF(2^8).
 //!
 //! Only lost *data* shards need a matrix inversion, and that matrix is at most 4×4. The inversion
-//! takes well under a microsecond. Plans are therefore not cached: locking a shared cache would
-//! take longer, although there are only 1,471 loss patterns.
+//! takes well under a microsecond, which is less than locking a shared cache would take. Plans are
+//! therefore not cached, although there are only 1,471 loss patterns.
 //!
 //! Invariant: a plan exists whenever at least 10 shards are present, because the code is maximum
 //! distance separable (MDS). All loss patterns are tested.
@@ -24,15 +25,16 @@ type SquareMatrix = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 pub struct ReconstructionPlan {
     /// Coefficients of the syndrome form: one row per requested shard, one column per syndrome.
     pub combine: SquareMatrix,
-    /// Coefficients of the plain matrix product over the ten source shards.
+    /// Coefficients of the matrix form: one row per requested shard, one column per source shard.
     pub rows: [[u8; DATA_SHARDS]; PARITY_SHARDS],
-    /// Indices of the ten source shards.
+    /// Indices of the source shards, which are the ten present shards that the reconstruction
+    /// reads.
     pub sources: [usize; DATA_SHARDS],
 }
 
 impl ReconstructionPlan {
-    /// Computes a plan. At least 10 shards must be `present`, and `requested` must list distinct
-    /// missing shards.
+    /// Computes a plan. `present` says which shards are available, and at least 10 must be.
+    /// `requested` lists the indices of the missing shards to rebuild, without duplicates.
     #[must_use]
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (data_present, parity_present) = present.split_at(DATA_SHARDS);
@@ -68,8 +70,11 @@ impl ReconstructionPlan {
         }
     }
 
-    /// Returns the data and stored parity inputs for the syndrome form. To avoid a buffer of zeros,
-    /// each lost shard is replaced by a present shard, its *filler*, which cancels out of the
+    /// Returns the data shards and the stored parity shards to pass to the kernel for the syndrome
+    /// form.
+    ///
+    /// That form needs zeros in place of each lost shard. To avoid a buffer of zeros, some present
+    /// shard is passed instead. This shard is called the *filler*, and it cancels out of the
     /// result.
     ///
     /// Suppose that filler `f` replaces lost data shard `n`. This adds `f` times column `n` of the
@@ -77,8 +82,8 @@ impl ReconstructionPlan {
     /// all other results are unaffected. Adding `f` to that one result cancels the error. The same
     /// holds for a requested parity shard, whose filler affects only its own syndrome.
     ///
-    /// For output `i`, the kernel adds `stored_parity[i]` to the sum of `combine[i][q] · T[q]`, to
-    /// cancel the filler. That output's filler must therefore be `stored_parity[i]`.
+    /// The kernel always adds `stored_parity[i]` to output `i`. The filler for the shard that
+    /// output `i` rebuilds must therefore be `stored_parity[i]`.
     pub(crate) fn syndrome_inputs<'a>(
         &self,
         present_shards: &[Option<&'a [u8]>; TOTAL_SHARDS],
@@ -87,9 +92,9 @@ impl ReconstructionPlan {
         let filler = present_shards[self.sources[0]].unwrap_or_default();
         let mut stored_parity: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present_shards[DATA_SHARDS + row].unwrap_or(filler));
-        // For a requested parity shard, the `stored_parity` entry must be the filler of that
-        // shard's output, `stored_parity[position]`. But `stored_parity[position]` may itself be
-        // replaced later in the same pass, so repeat the pass until no entry can change.
+        // Set the filler of each requested parity shard to `stored_parity[output_index]`. That
+        // entry may itself be replaced later in the same pass, so repeat the pass until no entry
+        // can change.
         for _ in 0..PARITY_SHARDS {
             for (output_index, shard_index) in requested_indices.iter().enumerate() {
                 if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
@@ -108,29 +113,31 @@ impl ReconstructionPlan {
     }
 }
 
-/// Number of terms in the correction that a [`PartnerPlan`] adds to each partner shard.
+/// Number of terms in each correction of a [`PartnerPlan`].
 pub(crate) const CORRECTION_TERM_COUNT: usize = 5;
 
 /// A faster plan for four lost shards that belong to four different pairs. A pair is the shards
-/// `2k` and `2k + 1`, and a lost shard's *partner* is the other shard of its pair. Each lost shard
-/// is computed as its partner plus a correction.
+/// `2k` and `2k + 1`. A lost shard's *partner* is the other shard of its pair. Each lost shard is
+/// computed as its partner plus a correction.
 ///
 /// Number the pairs from 7 (shards 0 and 1) down to 1 (shards 12 and 13). For the pair of shards
 /// `2k` and `2k + 1`, let `a` be the sum of its two shards. Let `m` be its second shard, or its
-/// surviving shard if one is lost. Each pair has two GF(256) weights, with `weights(x ^ y) =
-/// weights(x) ^ weights(y)` for pair numbers `x` and `y`. For each of the two weights, every stripe
-/// satisfies the two equations `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0`, summed over
-/// all pairs.
+/// surviving shard if one is lost.
 ///
-/// The correction of a lost shard is its pair's `a`. The equations give the four corrections as
-/// linear combinations of five known terms. Three terms are the `a` values of the intact pairs. The
-/// other two are the sums of `weight · m` over all seven pairs, one sum per weight.
+/// Each pair has two weights in GF(2^8). The weights are linear in the pair number: `weights(x ^ y)
+/// = weights(x) ^ weights(y)`. For each of the two weights, every stripe satisfies the two
+/// equations `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0`, summed over all pairs.
+///
+/// The correction of a lost shard is the `a` of its pair. The equations give the four corrections
+/// as linear combinations of five known terms. Three terms are the `a` values of the three intact
+/// pairs, which have lost no shard. The other two are the sums of `weight · m` over all seven
+/// pairs, one sum per weight.
 ///
 /// Those two sums can be computed without a table of weights. Choose three pair numbers as a basis,
-/// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number. Add
-/// each pair's `m` to the partial sum of every basis number that occurs in the pair's XOR. Finally,
-/// multiply the third partial sum by each of `third_basis_coefficients`, and add the two products
-/// to the first and the second partial sum, respectively.
+/// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number. For
+/// each pair, add its `m` to the partial sums of the basis numbers whose XOR is its number.
+/// Finally, multiply the third partial sum by each of `third_basis_coefficients`. Add the first
+/// product to the first partial sum, and the second product to the second.
 #[derive(Debug)]
 pub(crate) struct PartnerPlan {
     /// Indices of the source shards: the second shard of each intact pair, then the first shard of
@@ -232,7 +239,7 @@ impl ReconstructionPlan {
 
 const PAIR_COUNT: usize = TOTAL_SHARDS / 2;
 
-/// Returns the two GF(256) weights of a shard pair. [`PartnerPlan`] defines the weights and the
+/// Returns the two GF(2^8) weights of a shard pair. [`PartnerPlan`] defines the weights and the
 /// pair numbering.
 fn pair_weights(pair_number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
@@ -246,8 +253,8 @@ fn pair_weights(pair_number: usize) -> [u8; 2] {
 }
 
 /// Returns the coefficients that express `c` as a linear combination of `a` and `b`. `a` and `b`
-/// are the weights of two different pairs, which are linearly independent, so a solution always
-/// exists.
+/// must be the weights of two different pairs. Such weights are linearly independent, so a solution
+/// always exists.
 fn solve_linear_combination(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     let determinant = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
     let inverse_determinant = invert(determinant(a, b));
@@ -268,10 +275,13 @@ fn collect_up_to_four(indices: impl Iterator<Item = usize>) -> ([usize; PARITY_S
     (collected_indices, count)
 }
 
-/// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard equals
-/// its row of `inverse` times the syndromes. A lost parity shard is the sum of two parts. The part
-/// from the surviving data is that parity shard's own syndrome. The other part comes from the
-/// reconstructed data.
+/// Returns the syndrome coefficients that reconstruct shard `shard_index`.
+///
+/// A lost data shard equals its row of `inverse` times the syndromes.
+///
+/// A lost parity shard is the sum of two contributions. The surviving data shards contribute that
+/// parity shard's own syndrome. Each lost data shard contributes its reconstructed value times its
+/// entry in the parity matrix.
 fn syndrome_coefficients(
     shard_index: usize,
     lost_data_indices: &[usize],

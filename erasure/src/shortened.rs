@@ -1,7 +1,8 @@
-//! Shortened stripes, which have fewer than ten data shards.
+//! Shortened stripes, which have fewer than ten data shards. A stripe's [`Shape`] is the number of
+//! data shards that it stores.
 //!
 //! The omitted data shards are treated as all zeros. The functions here supply those zeros and call
-//! an ordinary [`Codec`], so all CPU kernels and the GPU support every [`Shape`].
+//! an ordinary [`Codec`], so every CPU and GPU codec supports every shape.
 
 use std::sync::LazyLock;
 
@@ -37,7 +38,7 @@ pub fn encode_shortened(
 /// reconstructed from any k of its stored shards.
 ///
 /// The parity shards keep the indices 10 to 13. The entries of `present` for omitted data shards
-/// are ignored, and [`CodecError::TooFewShards`] counts those shards as present.
+/// are ignored. The count in [`CodecError::TooFewShards`] includes the omitted shards as present.
 pub fn reconstruct_shortened(
     codec: &dyn Codec,
     shape: Shape,

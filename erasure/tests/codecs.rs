@@ -1,5 +1,5 @@
-//! Tests every codec on this machine against `reed-solomon-erasure`: all loss patterns, and unusual
-//! lengths and alignments.
+//! Compares every 10+4 Reed-Solomon codec that this machine can run with the `reed-solomon-erasure`
+//! crate. The tests cover all patterns of lost shards, and unusual lengths and alignments.
 #![allow(clippy::unwrap_used)] // The tests' helper functions also unwrap, and clippy does not treat them as test code.
 
 use proptest::prelude::*;
@@ -37,8 +37,8 @@ fn lost_indices(lost_mask: u32) -> Vec<usize> {
         .collect()
 }
 
-/// Drops the shards in `lost_mask`, rebuilds `requested_indices` into buffers that are misaligned
-/// by `misalignment` bytes, and verifies the result.
+/// Rebuilds the shards in `requested_indices` and verifies them. Bit `i` of `lost_mask` is set if
+/// shard `i` is unavailable. Each output starts `misalignment` bytes into its buffer.
 fn check_rebuild(
     codec: &dyn Codec,
     stripe: &Stripe,
@@ -103,8 +103,8 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     let mut pattern_count = 0;
     for shape in Shape::all() {
         let is_stored = |shard_index: usize| !(shape.data_shards()..10).contains(&shard_index);
-        // A shortened stripe omits some data shards. Here those shards keep their random bytes, to
-        // check that the codec ignores them.
+        // A shape is the number of data shards that a stripe stores. The remaining data shards are
+        // omitted. Leave random bytes in them, to check that the codec ignores them.
         let mut stripe = random_stripe(SHARD_BYTES, shape.data_shards() as u64);
         let mut expected_stripe = stripe.clone();
         expected_stripe[shape.data_shards()..10]
@@ -366,7 +366,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 codec.name()
             );
         }
-        // A shard with too few checksums also counts as bad.
+        // A shard is also reported as corrupt if it has fewer checksums than blocks.
         let mut buffer = vec![0; shard_bytes];
         let mut shards_to_rebuild = [RebuiltShard {
             index: 0,
@@ -488,8 +488,8 @@ fn encodes_all_80_basis_vectors() {
     }
 }
 
-/// Encodes with each shard offset from a 64-byte boundary by its entry in `misalignments`, and
-/// verifies the result.
+/// Encodes the stripe and verifies the result. Shard `i` starts `misalignments[i]` bytes after a
+/// 64-byte boundary.
 fn check_encode(
     codec: &dyn Codec,
     stripe: &Stripe,
@@ -554,7 +554,8 @@ fn encoding_is_correct_around_block_and_cache_sizes() {
     ] {
         let stripe = random_stripe(shard_bytes, 5);
         for codec in all_codecs() {
-            // Non-temporal stores are used only if the memory is 64-byte aligned.
+            // Test both aligned and misaligned shards, because non-temporal stores are used only on
+            // aligned memory.
             check_encode(&*codec, &stripe, [0; 14], false);
             check_encode(&*codec, &stripe, [0; 14], true);
             check_encode(&*codec, &stripe, [3; 14], true);

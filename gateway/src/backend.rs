@@ -1,5 +1,6 @@
-//! Implements [`Backend`] with the gateway's PUT and GET pipelines and its metadata client, and
-//! converts their errors to [`OpError`].
+//! Implements [`Backend`], the storage interface that the API front ends call. The calls go to the
+//! gateway's PUT and GET pipelines and to its metadata client. Their errors are converted to
+//! [`OpError`].
 
 use crate::Gateway;
 use crate::commit::{CommitError, QueryError};

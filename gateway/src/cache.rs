@@ -1,23 +1,25 @@
 //! An in-memory cache of recently and repeatedly read data, so that hot objects cause no load on
 //! the storage nodes.
 //!
-//! The cache key is a stripe's id, a digest of its immutable content, and a byte range within it.
-//! Every GET first finds the object's current stripes by a linearizable read of the object's
-//! manifest. Entries are therefore never stale and need no invalidation.
+//! The cache key consists of a stripe's id, a digest of the stripe's content, and a byte range
+//! within the stripe. Stripes are immutable, and every GET first looks up the object's current
+//! stripes with a linearizable metadata read. Entries are therefore never stale and need no
+//! invalidation.
 //!
-//! An extent (an object's byte range within one stripe) is cached in pages; see [`PagedExtent`]. A
-//! page's checksums are verified just before it is sent, so that the page is still in the CPU cache
-//! when it is copied.
+//! An extent is an object's byte range within one stripe. It is cached in pages (see
+//! [`PagedExtent`]). A page's checksums are verified just before the page is sent. Sending then
+//! copies data that is still in the CPU cache.
 //!
-//! Two mechanisms make the cache scan-resistant: a range is admitted only on its second read
-//! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). The cache uses
-//! ordinary rather than RDMA-registered memory, so that it never competes with requests for
+//! Two mechanisms make the cache scan-resistant. The [`Doorkeeper`] admits a range only on its
+//! second read, and the `quick_cache` crate evicts entries with hits last.
+//!
+//! The cache does not use RDMA-registered memory, so that it never competes with requests for
 //! buffers. Cached data is copied once on its way to the client, as in any other read.
 //!
 //! Invariants:
 //!
-//! - The total size of all entries, including evicted entries that are still being sent, exceeds
-//!   the capacity by at most one entry per thread.
+//! - The total size of all entries exceeds the capacity by at most one entry per thread. The total
+//!   includes evicted entries that are still being sent.
 //! - Data is served only if it matches the checksum computed on admission.
 
 use bytes::Bytes;
@@ -36,8 +38,8 @@ use tenfour_types::{Digest, StripeId};
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// Approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// Target capacity of each partition of the hash table, large enough for many pages. There are at
-/// most [`TABLE_PARTITIONS_MAX`] partitions.
+/// Desired capacity of each hash table partition, chosen so that a partition holds many pages.
+/// Partitions grow larger once there are [`TABLE_PARTITIONS_MAX`] of them.
 const BYTES_PER_TABLE_PARTITION: usize = 64 * PAGE_BYTES;
 const TABLE_PARTITIONS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
@@ -47,11 +49,12 @@ const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
 const BYTES_PER_DOORKEEPER_ENTRY: usize = 64 << 10;
 const DOORKEEPER_ENTRIES_MIN: usize = 1 << 16;
 
-/// A fixed-key hasher is safe here, because clients cannot choose stripe ids.
+/// This hasher has no random seed. Clients still cannot cause hash collisions, because they cannot
+/// choose stripe ids.
 type RangeHasher = BuildHasherDefault<DefaultHasher>;
 
-/// A byte range of a stripe's data, used as the cache key. The digest keeps the key unique even if
-/// a stripe id is reused after a metadata restore.
+/// A byte range of a stripe's data, used as the cache key. `parity_digest` keeps the key unique
+/// even if a stripe id is reused after the metadata is restored from a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct StripeRange {
     pub(crate) stripe_id: StripeId,
@@ -97,8 +100,7 @@ pub(crate) struct ReadCache {
     doorkeeper: Doorkeeper,
     counters: Arc<GatewayCounters>,
     /// Size of all live entries, including evicted ones that are still being sent. May briefly
-    /// exceed `capacity_bytes`, because a new entry is charged before the capacity check rejects
-    /// it.
+    /// exceed `capacity_bytes`, because a new entry's size is added before the capacity is checked.
     used_bytes: Arc<AtomicU64>,
     capacity_bytes: u64,
 }
@@ -122,7 +124,8 @@ impl Weighter<StripeRange, Entry> for ByteWeighter {
 impl ReadCache {
     /// A capacity of 0 disables the cache.
     pub(crate) fn new(capacity_bytes: usize, counters: Arc<GatewayCounters>) -> Self {
-        // A new entry is charged before the table evicts for it, so the reserve must hold a page.
+        // A new entry counts against the capacity before the table evicts others to make space for
+        // it. The reserve must therefore hold at least one page.
         let reserve_bytes = (capacity_bytes / IN_FLIGHT_RESERVE_DIVISOR)
             .max(PAGE_BYTES + ENTRY_OVERHEAD_BYTES)
             .min(capacity_bytes / 2);
@@ -238,8 +241,8 @@ impl ReadCache {
         None
     }
 
-    /// Counts a cache miss, and caches `range` if it was also read recently. `slices`,
-    /// concatenated, hold the bytes of `range`, which the caller has just read and verified.
+    /// Counts a cache miss for `range`, and caches the range if this is its second recent read.
+    /// `slices`, concatenated, hold the range's bytes, which the caller has just read and verified.
     fn offer(&self, range: StripeRange, slices: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
@@ -403,8 +406,8 @@ mod tests {
             .collect()
     }
 
-    /// Reads as a GET does, from the cache or else from simulated nodes. Returns true on a cache
-    /// hit.
+    /// Simulates a GET. On a cache miss, generates the data and offers it to the cache. Returns
+    /// true on a cache hit.
     fn read_through(cache: &ReadCache, stripe_counter: u64, length: usize) -> bool {
         let (range, bytes) = (
             stripe_range(stripe_counter, 0..length),

@@ -1,13 +1,16 @@
-//! Sends commands and queries to a metadata group. A request takes effect only if it was authorized
-//! against a configuration (buckets and users) at least as new as the group's. Otherwise it is
-//! authorized again.
+//! Sends commands and queries to a metadata group, which is one Raft group of the metadata service.
+//!
+//! The gateway authorizes each request against its cached configuration of buckets and users. If
+//! the group has a newer configuration, the request must be authorized again before it takes
+//! effect.
 //!
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
 //! disconnects.
 //!
-//! The gateway allocates command and stripe ids from a lease that it holds from the metadata
-//! service. Each command or stripe in flight has a ticket, a handle that records its outcome. The
-//! lease's watermark is the id below which all commands are decided.
+//! The gateway holds a lease from the metadata service, and allocates command and stripe ids under
+//! it. Each command or stripe in flight has a ticket, a handle that records its outcome. A command
+//! is decided once it is known to have been applied or rejected. The lease's watermark is the id
+//! below which all commands are decided.
 //!
 //! Invariant: a ticket is marked as decided only after the reply has arrived. If a command's
 //! outcome is unknown, its ticket stays open until `PendingCommand::resolve_outcome` has determined
@@ -34,8 +37,11 @@ use tenfour_types::{
 use thiserror::Error;
 use tokio::time::sleep;
 
-/// Maximum number of attempts of a command or query. It is retried only if buckets or users changed
-/// concurrently, if other writers used up a bucket's quota, or after its key was imported.
+/// Maximum number of attempts of a command or query. A new attempt is needed only in these cases:
+///
+/// - Buckets or users changed concurrently.
+/// - The metadata group had used up its share of the bucket's quota.
+/// - The key first had to be imported from another store.
 const ATTEMPTS_MAX: usize = 8;
 /// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the
 /// metadata service.
@@ -126,8 +132,8 @@ impl Gateway {
     }
 
     /// Like `commit`, for a command that references stripes which are already written. Fails with
-    /// `NoSuchBucket` if the bucket's id is no longer `expected_bucket_id`, that is, if the bucket
-    /// was deleted and recreated.
+    /// `NoSuchBucket` if the bucket was deleted and recreated, so that its id differs from
+    /// `expected_bucket_id`.
     pub(crate) async fn commit_with_stripes<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -140,9 +146,10 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        // In a bucket that is being imported from another store, the command's key may first have
-        // to be imported or tombstoned. Holds the configuration version under which that was last
-        // done.
+        // If the bucket is being imported from another store, the key may need preparation before
+        // the command runs. Either its versions are imported, or a tombstone prevents their later
+        // import. This variable holds the configuration version under which the key was last
+        // prepared.
         let mut import_prepared_version = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
@@ -278,8 +285,8 @@ impl Gateway {
         }
     }
 
-    /// Authorizes against a configuration of at least `min_version`, refreshing the cached one if
-    /// it is older. A `min_version` of 0 always refreshes it.
+    /// Authorizes against a configuration whose version is at least `min_version`. Refreshes the
+    /// cached configuration first if it is older, or if `min_version` is 0.
     async fn reauthorize(
         &self,
         authorizer: &dyn Authorize,
@@ -362,8 +369,8 @@ impl PendingCommand {
                     .for_each(StripeTicket::mark_committed);
                 (Ok(success), Vec::new())
             }
-            // The outcome is unknown, since an earlier transmission of the command may have been
-            // applied before the lease ended.
+            // The outcome is unknown despite the rejection. The command may have been sent more
+            // than once, and an earlier send may have been applied before the lease ended.
             Ok(Err(IndexRejection::LeaseEnded)) => {
                 self.gateway
                     .shared
@@ -374,8 +381,9 @@ impl PendingCommand {
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
                 self.command_ticket.mark_decided();
-                // Mark the stripe tickets here, because the caller may have been cancelled. If the
-                // caller does not retry, it drops the marked tickets, which abandons their stripes.
+                // Mark the stripe tickets here, because the caller may have been cancelled. The
+                // caller can reuse the marked tickets for a retry. If it drops them instead, their
+                // stripes are abandoned.
                 self.stripes
                     .iter_mut()
                     .for_each(StripeTicket::mark_commit_rejected);
@@ -401,9 +409,9 @@ impl PendingCommand {
     /// Resolves the outcome of a command that got no reply, retrying for as long as the lease
     /// lasts.
     ///
-    /// Sends a no-op with the same command id: an abort of an upload that does not exist. The
-    /// metadata service applies each id only once. The no-op therefore either returns the original
-    /// command's reply, or prevents the original from being applied later.
+    /// Sends a no-op with the same command id. The no-op aborts an upload that does not exist. The
+    /// metadata service applies each id only once. If the original command was applied, the no-op
+    /// returns its reply. Otherwise the no-op prevents the original from being applied later.
     async fn resolve_outcome(self) {
         let (command_id, (bucket_id, key)) =
             (self.command_ticket.id(), self.bucket_and_key.clone());
@@ -438,7 +446,8 @@ impl PendingCommand {
     }
 }
 
-/// Triggers the failpoint when the commit finishes or after a short delay, whichever is first.
+/// Runs the commit. Triggers [`failpoints::COMMITTING`] when the commit finishes or after a short
+/// delay, whichever is first.
 async fn run_with_failpoint<F: Future>(commit_future: F) -> F::Output {
     let mut commit_future = std::pin::pin!(commit_future);
     tokio::select! {

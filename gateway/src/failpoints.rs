@@ -1,20 +1,22 @@
 //! Failpoints in the PUT protocol, at which tests abort the process to check what a crash leaves
 //! behind.
 //!
-//! `TENFOUR_STOP_AT=NAME` aborts the first time that NAME is reached, `NAME:3` the third time. The
-//! environment is read once; without the variable, a failpoint costs one memory load.
+//! With `TENFOUR_STOP_AT=NAME`, the process aborts the first time that it reaches the failpoint
+//! NAME. With `NAME:3`, it aborts the third time. The variable is read once. If it is not set, a
+//! failpoint costs one memory load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A stripe id has been allocated from the gateway's lease, but none of the body has been received.
+/// A stripe id has been allocated, from the range of ids that the gateway has leased. None of the
+/// body has been received.
 pub const LEASED: &str = "put.leased";
 /// A stripe's bytes are in memory.
 pub const RECEIVED: &str = "put.received";
 /// A stripe is encoded.
 pub const ENCODED: &str = "put.encoded";
-/// A stripe's disks are chosen, and a receive buffer (staging slot) is reserved for it on each
-/// disk's node.
+/// A stripe's disks are chosen, and a receive buffer is reserved for each shard on its storage
+/// node. Such a reservation is called a credit.
 pub const CREDITED: &str = "put.credited";
 /// Reached before each of the 14 shards is sent. `put.sending:N` thus aborts after N - 1 shards
 /// were sent.
@@ -65,7 +67,7 @@ pub fn is_armed(name: &str) -> bool {
     configured_failpoint().is_some_and(|failpoint| failpoint.name == name)
 }
 
-/// If `name` is the configured failpoint, counts a hit, and aborts the process once the configured
+/// Counts a hit if `TENFOUR_STOP_AT` names this failpoint. Aborts the process once the configured
 /// number of hits is reached.
 pub fn trigger(name: &str) {
     let Some(failpoint) = configured_failpoint().filter(|failpoint| failpoint.name == name) else {

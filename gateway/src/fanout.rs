@@ -1,18 +1,20 @@
-//! The write fan-out: makes all shards of an encoded stripe durable, or fails. It never succeeds
-//! with a shard missing. A stripe has 14 shards, or fewer if it is shortened (has fewer than 10
-//! data shards).
+//! The write fan-out: sends the shards of an encoded stripe to the storage nodes. It succeeds only
+//! once every shard is durable. A stripe has 14 shards, or fewer if it has fewer than 10 data
+//! shards.
 //!
 //! A shard's home disk is the one that the cluster map assigns to it. Any other disk is a
-//! substitute. Its initial disk is the one that it is first sent to.
+//! substitute. The disk that a shard is first sent to is its initial disk. A shard record is the
+//! shard together with its header, as it is sent.
 //!
-//! All shards are sent together, once each destination node has a free staging slot (a receive
-//! buffer, reserved by a `Credit`). If a shard is rejected, its node is lost, or its response is
-//! overdue, the shard is also written to a substitute disk. The first durable copy of the shard is
-//! recorded, and any other becomes garbage.
+//! A staging slot is a receive buffer on a storage node, and a `Credit` reserves one. All shards
+//! are sent together, once their slots are reserved. A shard is also written to a substitute disk
+//! if it is rejected, if its node is lost, or if the response is overdue (a hedge). The first
+//! durable copy of the shard is recorded in the metadata, and any other becomes garbage.
 //!
 //! A node with a newer cluster map rejects a shard whose home disk has changed. The fan-out then
-//! continues with that map. A [`DurableStripe`] can only be built from an acknowledgement of every
-//! shard.
+//! continues with that map.
+//!
+//! A [`DurableStripe`] can only be built from an acknowledgement of every shard.
 
 mod availability;
 mod placement;
@@ -41,8 +43,8 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, PlacementOverride, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long to wait for a shard's initial disk, counted from the send, before settling for a
-/// substitute that leaves the stripe on fewer nodes.
+/// How long after a shard is sent its initial disk is still preferred. After this long, the write
+/// also accepts a substitute that leaves the stripe on fewer nodes.
 const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
@@ -186,13 +188,13 @@ pub(crate) async fn write_stripe_shards(
 struct Attempt<'a> {
     index: ShardIndex,
     disk: DiskId,
-    /// Epoch of the map used for this attempt.
+    /// Epoch of the cluster map used for this attempt.
     epoch: Epoch,
     started_at: Instant,
-    /// Set once a response has arrived, or if posting failed.
+    /// Set once a response has arrived, or if the shard could not be sent.
     is_finished: bool,
-    /// A retry or hedge sends a copy of the shard, because it needs a different header. Keeps that
-    /// copy's buffer alive until the attempt finishes.
+    /// Keeps the attempt's own copy of the shard record alive until the attempt finishes. A retry
+    /// or hedge needs such a copy, because its shard header differs from that of the first attempt.
     copy_buffer: Option<RecordBufferGuard<'a>>,
 }
 
@@ -201,8 +203,8 @@ struct Fanout<'a> {
     /// The cluster map that `placement` is based on. The stripe is committed with this map's epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
-    /// The failure tolerance that was required when the placement was chosen. Later checks of this
-    /// write never require more.
+    /// The number of node and disk losses that the placement had to survive when it was chosen.
+    /// Later checks of this write never require more.
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
@@ -217,25 +219,26 @@ struct Fanout<'a> {
     failed_disks: Vec<DiskId>,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
     shards_awaiting_new_map: Vec<ShardIndex>,
-    /// Shards whose next attempt goes to their home disk rather than a substitute, for example
-    /// because a newer map has changed that disk.
+    /// Shards whose next attempt goes to their home disk rather than a substitute. This happens,
+    /// for example, when a newer map assigns a shard to a different home disk.
     shards_to_retry_on_home_disk: Vec<ShardIndex>,
     /// The transports used so far.
     transports: TransportSet,
 }
 
-/// A shard and the disk chosen for it, with the staging slot and the buffer needed to send a copy
-/// of the shard. The last element is `None` if either could not be acquired in time.
+/// A shard, the disk chosen for its next attempt, and the staging slot and buffer that the attempt
+/// needs. The last element is `None` if the slot or the buffer could not be acquired in time.
 type AcquireResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
 type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send + 'a>>;
-/// Resolves to a newer map, if there is one.
+/// Resolves to a newer cluster map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Sends each shard that has a staging slot (a [`Credit`]). A shard has none if its node must
-    /// store more shards than it has slots. Such a shard is queued for its home disk. A substitute
-    /// is not used, because it could put two shards on one disk and lower the stripe's failure
-    /// tolerance.
+    /// Sends each shard that has a staging slot (a [`Credit`]).
+    ///
+    /// A shard has no slot if its node must store more shards than it has slots. Such a shard is
+    /// queued to be sent to its home disk later. A substitute is not used, because it could put two
+    /// shards on one disk and lower the stripe's failure tolerance.
     fn post_initial_attempts(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
             let disk = self.placement.initial_disks[index.get()];
@@ -410,9 +413,9 @@ impl<'a> Fanout<'a> {
 
     /// Accepts the first durable copy of a shard.
     ///
-    /// A stripe with two shards on one node survives fewer node losses. A copy that would cause
-    /// this is therefore only kept as a standby while the shard's initial disk may still respond,
-    /// for up to [`INITIAL_DISK_GRACE_PERIOD`].
+    /// A stripe with two shards on one node survives fewer node losses. A copy that shares a node
+    /// with another shard is therefore held as a standby at first. It is accepted only if the
+    /// shard's initial disk fails, or does not respond within [`INITIAL_DISK_GRACE_PERIOD`].
     fn record_durable_copy(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
         let is_standby = self.reduces_spread(index, disk) && self.is_initial_disk_pending(index);
         let copies = if is_standby {
@@ -562,8 +565,8 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Handles a `StaleEpoch` rejection: the shard's home disk has changed since the cluster map
-    /// with this `epoch`.
+    /// Handles a `StaleEpoch` rejection. The shard was sent using the cluster map of `epoch`, and
+    /// its home disk has changed since then.
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
         increment(&self.gateway_state.counters.stale_map_rejections);
         if self.map.epoch == epoch {

@@ -1,7 +1,9 @@
 //! The gateway's configuration, startup, shutdown and top-level handle.
 //!
-//! A gateway holds only soft state: a lease, versioned caches and connections. Its handles are
-//! cheap to clone.
+//! A gateway stores nothing durably. Its state consists of caches, connections and a lease. The
+//! lease is the gateway's registration with the metadata service.
+//!
+//! The fabric is the transport for shard traffic between the gateway and the storage nodes.
 
 use crate::cache::ReadCache;
 use crate::etag::{EtagFactory, EtagKind};
@@ -40,7 +42,8 @@ use thiserror::Error;
 
 /// Default size of the pool of RDMA-registered memory that holds stripe buffers.
 pub const POOL_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum size of the registered memory pool: one full stripe plus the spare buffers.
+/// Minimum size of the registered memory pool. It holds one full stripe, plus the spare buffers
+/// that are reserved for resending shards.
 pub const POOL_BYTES_MIN: usize = 32 << 20;
 /// Default size of the cache for hot objects.
 pub const CACHE_BYTES_DEFAULT: usize = 256 << 20;
@@ -62,8 +65,8 @@ pub struct GatewayConfig {
     pub metadata_peers: Vec<HostPort>,
     /// Timeout of a metadata request. Default 10 s.
     pub metadata_timeout: Duration,
-    /// The fabric, that is, the transport for shard traffic. The default, `auto`, tries the
-    /// endpoints that a node advertises in order, and uses the first that accepts a connection.
+    /// The transport for shard traffic. The default, `auto`, tries a node's advertised endpoints in
+    /// order, and uses the first that accepts a connection.
     pub fabric: Fabric,
     /// Interval between attempts to move a node's connection to a faster transport. Default 15 s.
     pub fabric_upgrade_interval: Duration,
@@ -78,7 +81,8 @@ pub struct GatewayConfig {
     /// A node that has not responded to requests for this long is treated as down until it responds
     /// again. Default 3 s.
     pub node_down_timeout: Duration,
-    /// Minimum delay before a shard write or read is hedged. Default 75 ms.
+    /// Minimum delay before a slow shard write or read is hedged, that is, backed up by a request
+    /// to another disk. Default 75 ms.
     pub min_hedge_delay: Duration,
     /// Maximum delay before hedging, however slow the nodes are. Default 1 s.
     pub max_hedge_delay: Duration,
@@ -86,28 +90,30 @@ pub struct GatewayConfig {
     pub write_timeout: Duration,
     /// Timeout for reading a stripe. Default 20 s.
     pub read_timeout: Duration,
-    /// Interval at which a long read replaces its read ticket. A ticket protects the data from
-    /// garbage collection, but also delays the collection of all other data deleted since it was
-    /// taken. Renewal continues as long as the object version is current. Default 1 min.
+    /// Interval at which a long read replaces its read ticket. Default 1 min.
+    ///
+    /// A read ticket protects the data being read from garbage collection. It also delays the
+    /// collection of all other data deleted since the ticket was taken. The ticket is renewed for
+    /// as long as the object version is current.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_timeout: Duration,
     /// Length of a day in lifecycle rules. Shorten it only to test rules. Must be the same on all
     /// gateways.
     pub lifecycle_day: Duration,
-    /// Default encryption (off by default), and whether SSE-C keys are accepted without TLS. Must
-    /// be the same on all gateways.
+    /// Whether objects are encrypted by default (off unless set), and whether SSE-C keys are
+    /// accepted without TLS. Must be the same on all gateways.
     pub encryption: EncryptionSettings,
     /// Limits for direct reads, in which nodes write the data straight into a client's memory.
     /// Direct reads work only if the nodes listen for client connections.
     pub direct_reads: DirectReadSettings,
-    /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
-    /// than an unresponsive fabric peer can hold a buffer.
+    /// How long a request waits for memory before it is rejected. The default of 15 s is longer
+    /// than an unresponsive node can keep a buffer in use.
     pub memory_timeout: Duration,
     /// Event notification targets. None by default.
     pub events: EventsConfig,
-    /// The keys and key services that wrap object keys. By default, only client-supplied keys are
-    /// available.
+    /// The master keys and key services that encrypt (wrap) each object's data key. By default,
+    /// only keys supplied by clients (SSE-C) are available.
     pub keys: KeysConfig,
     /// Timeouts of the fabric.
     pub tunables: Tunables,
@@ -244,9 +250,9 @@ impl Gateway {
                     config.min_hedge_delay.scaled(),
                     config.max_hedge_delay.scaled(),
                 ),
-                // A delivery is a node's direct write into a client's memory. Wait longer for it
-                // than for other requests, because giving up closes the client's connection to that
-                // node.
+                // A delivery is a node's direct write into a client's memory. Deliveries get longer
+                // timeouts than other requests, because giving up on one closes the client's
+                // connection to that node.
                 delivery_latency: LatencyTracker::new(
                     4 * config.min_hedge_delay.scaled(),
                     2 * config.max_hedge_delay.scaled(),
@@ -365,8 +371,9 @@ impl Gateway {
 
     async fn shutdown_inner(self) {
         let lease = Lease::clone(&self.lease());
-        // First publish the lease's watermark, the id below which all its operations are decided.
-        // That saves the metadata service from looking up those operations when it ends the lease.
+        // First publish the lease's watermark, which is the id below which every operation has a
+        // known outcome. The metadata service then need not look up those operations when it ends
+        // the lease.
         if let Err(error) = lease.publish_watermarks().await {
             tracing::debug!(%error, "failed to publish the lease's final watermark during shutdown");
         }
@@ -381,8 +388,8 @@ impl Gateway {
     }
 }
 
-/// Opens the gateway's fabric domain (its transports and registered memory). With `auto`, falls
-/// back to other transports if a verbs device is present but unusable.
+/// Opens the gateway's fabric domain, which holds its transports and registered memory. With
+/// `fabric = auto`, falls back to other transports if an RDMA device is present but unusable.
 fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
     let providers = config.fabric.providers()?;
     let mut domain_config = DomainConfig::with_providers(

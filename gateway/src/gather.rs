@@ -1,10 +1,12 @@
-//! Reads a byte range of one stripe, fetching from as few nodes as possible. One such read is
-//! called a gather.
+//! Reads a byte range of one stripe, fetching from as few storage nodes as possible. One such read
+//! is called a gather. A fetch is its request for blocks of one shard, and a holder is a disk that
+//! should have the shard.
 //!
-//! A node writes whole CRC blocks into a grant, a gateway buffer that it may write to remotely. The
-//! data is not inspected until the grant is sealed (revoked). It is returned only if the blocks
-//! match the shard's checksum table, and that table matches the digest in the stripe's metadata
-//! row.
+//! Each shard is divided into CRC blocks, and its checksum table holds one CRC per block. A node
+//! writes whole blocks into a gateway buffer to which it was given remote access (a grant). The
+//! gateway revokes (seals) the grant before it inspects the data. The data is returned only if the
+//! blocks match the checksum table, and the table matches the shard's digest in the stripe's
+//! metadata row.
 //!
 //! A missing, damaged or overdue shard is reconstructed from ten others. Only the required blocks
 //! of those shards are fetched. A stripe with fewer than ten data shards treats the omitted ones as
@@ -99,24 +101,27 @@ struct Fetch {
     index: ShardIndex,
     disk: DiskId,
     range: Range<usize>,
-    /// Epoch of the map used for this request.
+    /// Epoch of the cluster map used for this request.
     epoch: Epoch,
     sent_at: Instant,
     is_completed: bool,
 }
 
 impl Fetch {
-    /// Returns whether this fetch is outstanding. Matching the shard's `in_flight_range` is not
-    /// enough, because a completed fetch may have requested the same blocks from another disk.
+    /// Returns whether this fetch is outstanding. Comparing its range with the shard's
+    /// `in_flight_range` is not enough. A failed fetch has the same range as its retry on another
+    /// disk.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
         !self.is_completed && shard.in_flight_range.as_ref() == Some(&self.range)
     }
 }
 
 impl Gather {
-    /// Starts fetching a range of a stripe's data, which needs pool memory and enough available
-    /// shards. If `may_wait_for_resources` is true, waits for both; the caller must then hold no
-    /// pool memory, or it could deadlock. Otherwise, returns `None` when either is lacking.
+    /// Starts fetching a range of a stripe's data. This needs memory from the gateway's buffer
+    /// pool, and enough available shards.
+    ///
+    /// If `may_wait_for_resources` is true, waits for both. The caller must then hold no pool
+    /// memory, or it could deadlock. If it is false, returns `None` when either is lacking.
     pub(crate) async fn start(
         gateway_state: &Arc<GatewayState>,
         memory_account: Flow,
@@ -261,8 +266,8 @@ impl Gather {
         }
     }
 
-    /// Like `next_fetches`, but retries with the latest map and connections for as long as enough
-    /// shards may become available.
+    /// Like `next_fetches`, but retries if too few shards are available. Each retry uses the latest
+    /// cluster map and connections. Fails once there is no prospect of enough shards.
     async fn plan_fetches_with_retry(
         &mut self,
     ) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
@@ -528,8 +533,8 @@ impl Gather {
     }
 }
 
-/// Whether `blocks`, which start at byte `offset` of the shard, match the checksum table, and the
-/// table matches the digest in the stripe's row.
+/// Verifies `blocks`, which start at byte `offset` of the shard. The blocks must match the checksum
+/// table, and the table must match the shard's digest in the stripe's row.
 fn are_blocks_intact(
     row: &StripeRow,
     index: ShardIndex,

@@ -1,5 +1,13 @@
 //! **The GET protocol**, step by step. A GET changes no state, so a crash leaves nothing behind.
 //!
+//! An extent is the part of an object that is stored in one stripe. A segment is an extent together
+//! with its offset in the object and the stripe's metadata row. A step is one read of part of an
+//! extent, from the storage nodes or from the cache. An encrypted object is stored in packages,
+//! each of which is encrypted separately.
+//!
+//! Data is read into buffers of the gateway's memory pool. These are normally lent to the client's
+//! connection, which sends them without a copy.
+//!
 //! Invariant: the stream either yields exactly the bytes of one version, or ends with an error. The
 //! bytes are verified against the digests committed with that version. When only part of a lost
 //! shard is reconstructed, the ten input shards are verified instead.
@@ -46,17 +54,16 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Size of the chunks in which data is copied for a client. Normally no copy is made: the client is
-/// lent buffers of the memory pool. Data is copied if too much of the pool is already lent, or if
-/// at most this many bytes of the read remain.
+/// Size of the chunks in which data is copied for a client, instead of being lent. Data is copied
+/// if too much of the pool is already lent, or if at most this many bytes of the read remain.
 ///
-/// After a reader's buffered data was evicted, this is also the size of its first step (one read
-/// from the nodes). Each further step doubles in size.
+/// If a reader's buffered data is evicted, its next step also has this size. Each further step
+/// doubles in size.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of stripes that are read ahead of the one being sent.
 const PREFETCHES_MAX: usize = 3;
-/// Plaintext bytes in a cache page of an encrypted object. A page holds a whole number of packages
-/// (separately encrypted chunks).
+/// Plaintext bytes in one page of the read cache, for an encrypted object. A page holds a whole
+/// number of packages.
 const PAGE_PLAINTEXT_BYTES: usize =
     PAGE_BYTES / tenfour_encryption::PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES;
 
@@ -80,10 +87,10 @@ impl Gateway {
         version: Option<VersionRef>,
         requested_range: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
-        // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of
-        //    the key's metadata group. Authorize against a configuration (buckets and users) at
-        //    least as new as that group's. The lookup returns a read ticket, which keeps the
-        //    version readable even if the object is overwritten.
+        // 1. Look up the manifest and its stripe rows, with one linearizable read at the leader of
+        //    the key's metadata group. Authorize against a configuration of buckets and users that
+        //    is at least as new as that group's. The lookup returns a read ticket, which protects
+        //    the version's data from garbage collection even if the object is overwritten.
         let used_versioned_query = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
             let group_id = self.metadata().group_of(bucket.id, key);
@@ -174,8 +181,8 @@ impl Gateway {
             segments,
             attributes,
         } = view;
-        // Drop the manifest's body, unless this is a read of one part: the part's checksum is
-        // stored there.
+        // Drop the list of extents or parts from the manifest. A read of one part keeps it, because
+        // the part's checksum is stored there.
         if !matches!(
             (requested_range, &manifest.body),
             (ReadRange::Part(_), Body::Parts { .. })
@@ -211,7 +218,7 @@ impl Gateway {
         };
         increment(&self.counters().gets);
         // Take the first page from the cache if it is there. It cannot be stale, because the cache
-        // is keyed by the stripe that the manifest names.
+        // is keyed by stripe, and stripes are immutable.
         let transports = reader.prepare_first_stripe();
         let version_id = is_versioned.then_some(object_version_id);
         Ok(OpenObject {
@@ -242,8 +249,7 @@ fn unexpected_response() -> ReadError {
 pub struct ObjectReader {
     gateway: Gateway,
     object: ObjectVersion,
-    /// The segments (locations of the data in stripes) that have been looked up so far, starting at
-    /// `fetch_offset`.
+    /// The segments that have been looked up so far, starting at `fetch_offset`.
     segments: VecDeque<Segment>,
     /// Set if the read ticket was renewed after `segments` was looked up. The data may have moved,
     /// and the new ticket protects only its new location.
@@ -255,7 +261,7 @@ pub struct ObjectReader {
     end_offset: u64,
     key_state: KeyState,
     memory_account: Flow,
-    /// Maximum number of bytes in one step, that is, one read from the nodes or the cache.
+    /// Maximum number of bytes in the next step.
     max_step_bytes: usize,
     /// Data before this offset is delivered as a copy, rather than lent to the client from the
     /// memory pool.
@@ -263,8 +269,8 @@ pub struct ObjectReader {
     buffer: ReadBuffer,
     /// When the currently buffered data became ready for the client.
     buffer_ready_at: Instant,
-    /// Holds `buffer` while the client consumes delivered data. Other requests may evict a parked
-    /// buffer to reclaim its memory.
+    /// Holds the contents of `buffer` while the client consumes delivered data. While the buffer is
+    /// parked here, other requests may evict it to reclaim its memory.
     parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
     /// Set for a direct read, in which nodes write the data into the client's memory.
@@ -339,9 +345,9 @@ impl ObjectReader {
         }
     }
 
-    /// Returns the next data for the client. If possible, lends `bytes` itself, which is pool
-    /// memory. Otherwise returns a copy of its first part, and puts the rest back into the buffer.
-    /// Lending is limited because the client may hold the result for a long time.
+    /// Returns the next data for the client. If possible, lends `bytes`, which is pool memory.
+    /// Otherwise copies the start of `bytes`, and puts the rest back into the buffer. Lending is
+    /// limited because a slow client may hold the memory for a long time.
     fn lend_or_copy(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
         let is_last_step =
@@ -373,9 +379,9 @@ impl ObjectReader {
         delivered_bytes
     }
 
-    /// Decrypts the first few of `packages` (separately encrypted chunks), and puts the rest back
-    /// into the buffer. The plaintext counts as memory lent to the client; if too much is lent
-    /// already, decrypts only one package.
+    /// Decrypts the first few of `packages`, and puts the rest back into the buffer. The plaintext
+    /// counts as memory lent to the client. If too much is lent already, only one package is
+    /// decrypted.
     fn decrypt_next_packages(
         &mut self,
         mut packages: EncryptedPackages,
@@ -430,9 +436,9 @@ impl ObjectReader {
         }
     }
 
-    /// Buffers the first page from the cache if possible. Returns the transports to report for the
-    /// whole read: "cache" on a hit, or else the transports of the first stripe's shards. Later
-    /// stripes are assumed to use the same transports.
+    /// Buffers the first page from the cache if possible. Returns the transports to report in the
+    /// response. On a hit, that is "cache". Otherwise it is the transports that lead to the first
+    /// stripe's shards, and later stripes are assumed to use the same ones.
     fn prepare_first_stripe(&mut self) -> TransportSet {
         let contains_fetch_offset = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
@@ -557,8 +563,8 @@ impl ObjectReader {
             let prefetch = self.buffer.prefetches.pop_front();
             let chunks = match gather_result {
                 Ok(chunks) => chunks,
-                // The data may have moved since the fetch was planned, and a renewed ticket does
-                // not protect the old location. Look up the segments again and retry.
+                // The data may have moved since the fetch was planned, and a renewed read ticket
+                // does not protect the old location. Look up the segments again and retry.
                 Err(_) if self.version_pin.should_retry_fetch(self.delivered_offset) => {
                     (self.fetch_offset, self.buffer) =
                         (self.delivered_offset, ReadBuffer::default());
@@ -608,9 +614,11 @@ impl ObjectReader {
         Ok(())
     }
 
-    /// Starts fetching the next step's data, stopping short of the next cached page. If `may_wait`
-    /// is true, always starts, and waits for memory and shards if necessary. Otherwise returns
-    /// false if the data at `fetch_offset` is cached, or if the fetch cannot start now.
+    /// Starts fetching the next step's data. The step ends before the next cached page. Returns
+    /// whether a fetch was started.
+    ///
+    /// If `may_wait` is true, always starts one, and waits for memory and shards if necessary.
+    /// Otherwise starts none if the data at `fetch_offset` is cached, or if it would have to wait.
     async fn start_fetch(&mut self, segment: &Segment, may_wait: bool) -> Result<bool, ReadError> {
         let Gateway {
             shared,

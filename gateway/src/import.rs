@@ -1,6 +1,9 @@
-//! Connects the data path to bucket imports from other stores ([`tenfour_remote::import`]). If a
-//! bucket has no import, each listing, conditional write and read of a missing key costs one extra
-//! settings lookup. Reads of existing keys cost nothing extra.
+//! Connects the data path to imports, which copy a bucket from another S3 store
+//! ([`tenfour_remote::import`]).
+//!
+//! Buckets without an import pay little for this. A listing, a conditional write or a read of a
+//! missing key costs one extra lookup in the bucket's settings. A read of an existing key costs
+//! nothing extra.
 
 use crate::gateway::Gateway;
 use std::sync::Arc;

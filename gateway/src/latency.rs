@@ -78,8 +78,8 @@ impl LatencyTracker {
     }
 }
 
-/// Returns the histogram bucket for a latency. Each doubling of the latency spans four buckets,
-/// starting at 4 µs.
+/// Returns the histogram bucket for a latency. Each doubling of the latency (an octave) spans four
+/// buckets. The first bucket starts at 4 µs.
 fn bucket_index(latency: Duration) -> usize {
     let micros = (latency.as_micros() as u64).max(4);
     let octave = micros.ilog2();

@@ -1,5 +1,6 @@
-//! The gateway's data path: PUT and GET, writing shards to 14 nodes (`fanout`), reading them back
-//! (`gather`), packing of small objects, and the cache.
+//! The gateway's data path. It implements PUT and GET, writes shards to the storage nodes
+//! (`fanout`), and reads them back (`gather`). It also packs small objects into shared stripes, and
+//! caches hot data.
 //!
 //! Start with `put.rs` and `get.rs`, which list their protocols step by step. The front ends in
 //! `api/` reach them through [`tenfour_ops::Backend`], which [`Gateway`] implements. Background

@@ -1,18 +1,20 @@
 //! Allocates RDMA-registered memory to requests, fairly and without deadlock.
 //!
 //! **No request waits for memory while holding some**, except the request at the head of the queue,
-//! which holds the allocation lock. Every request that holds memory can therefore finish and
+//! which holds the allocation lock. Every other request that holds memory can therefore finish and
 //! release it. Waiting requests are served round-robin by user ([`turns`]). Optional allocations,
 //! such as read-ahead, never wait, and take only memory that is free ([`Memory::try_take`]).
 //!
-//! A reader's buffered data is evicted if its client pauses and other requests need the memory
-//! ([`ReadaheadPool`]). Pool memory can be *lent*: handed to a client connection without being
-//! copied. The total lent is bounded ([`Memory::lend`]).
+//! A *reader* is a GET request. If its client pauses while other requests need memory, the data
+//! that it has read ahead is evicted ([`ReadaheadPool`]).
 //!
-//! *Spares* are buffers reserved at startup, each for one record (a shard with its header). To
-//! redirect a shard to another disk, a request needs one more buffer, for the shard with a new
-//! header. That request already holds a whole stripe and must not wait for the pool, so it copies
-//! the shard into a spare.
+//! Pool memory is *lent* when it is handed to a client connection without being copied.
+//! [`Memory::lend`] limits the total amount that is lent.
+//!
+//! A *record* is a shard with its header. A *spare* is a buffer for one record, reserved at
+//! startup. Spares are used when a write is redirected to another disk, which needs a copy of the
+//! shard with a new header. The writing request already holds a whole stripe, so it must not wait
+//! for pool memory.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -34,16 +36,18 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
 use turns::FairLock;
 
-/// Maximum number of spares. They also take at most 1/`SPARES_POOL_DIVISOR` of the pool.
+/// Maximum number of spares. Their total size is also limited to 1/`SPARES_POOL_DIVISOR` of the
+/// pool.
 const SPARES_MAX: usize = 12;
 const SPARES_POOL_DIVISOR: usize = 8;
 /// At most this fraction (1/N) of the pool may be lent to client connections, which can hold the
 /// memory indefinitely.
 const LENT_POOL_DIVISOR: usize = 4;
-/// Number of encrypted chunks (packages) decrypted per batch: one shard's worth. Smaller batches
-/// are used when client connections hold too much memory. Large batches save CPU, because each
-/// batch is one socket write that wakes the client. With batches a quarter of this size, a GET uses
-/// 20% more CPU.
+/// Number of packages decrypted per batch, which adds up to one shard. A package is the unit of
+/// encryption. Smaller batches are used when client connections hold too much memory.
+///
+/// Large batches save CPU, because each batch costs one socket write and one wakeup of the client.
+/// With batches a quarter of this size, a GET uses 20% more CPU.
 pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
 /// Interval at which a waiting request tries to reclaim memory from slow clients.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,7 +71,7 @@ pub(crate) struct Memory {
 #[derive(Default)]
 struct SpareBuffers {
     free_buffers: Vec<Buffer>,
-    /// Released spares that an in-flight operation may still be reading.
+    /// Spares that have been released, but that a network operation may still be reading.
     in_flight_buffers: Vec<Frozen>,
 }
 
@@ -107,8 +111,10 @@ impl Memory {
         self.take_for_user(Flow::default(), lengths).await
     }
 
-    /// Waits for one buffer of each length. To avoid deadlock, the caller must hold no other pool
-    /// memory, except for prefetches that [`Memory::has_headroom_for`] allowed.
+    /// Waits for one buffer of each length. `user_flow` identifies the user for fair queueing.
+    ///
+    /// To avoid deadlock, the caller must hold no other pool memory. The one exception is
+    /// read-ahead memory that [`Memory::has_headroom_for`] allowed.
     pub(crate) async fn take_for_user(
         &self,
         user_flow: Flow,
@@ -158,7 +164,7 @@ impl Memory {
         }
     }
 
-    /// Returns the pool in which readers park their buffered data while waiting for their client.
+    /// Returns the pool that holds the readers' buffered data while they wait for their clients.
     pub(crate) fn readahead_pool(&self) -> &Arc<ReadaheadPool> {
         &self.readahead_pool
     }
@@ -181,8 +187,8 @@ impl Memory {
             .then(|| Bytes::from_owner(lent_buffer))
     }
 
-    /// Takes one buffer of each length without waiting. Fails if memory is short or other requests
-    /// are queued.
+    /// Takes one buffer of each length without waiting. Returns `None` if memory is short or other
+    /// requests are waiting for it.
     pub(crate) fn try_take(&self, lengths: &[usize]) -> Option<Vec<Buffer>> {
         lengths
             .iter()
@@ -190,17 +196,18 @@ impl Memory {
             .collect()
     }
 
-    /// Tries to make more than half of the pool free, by evicting the buffers of paused readers.
-    /// Returns whether that much is free, in which case read-ahead cannot starve other requests.
+    /// Tries to free more than half of the pool by evicting the buffers of paused readers, and
+    /// returns whether it succeeded. With that much free, read-ahead cannot starve other requests.
     pub(crate) fn try_free_half_of_pool(&self) -> bool {
         let half_capacity = self.pool.capacity_bytes() / 2;
         self.evict_until_free(half_capacity + 1);
         self.pool.free_bytes() > half_capacity
     }
 
-    /// Returns whether more than half of the pool stays free if `bytes` are taken. A reader may
-    /// keep memory taken under this condition while it waits for more. All such memory totals less
-    /// than half of the pool, so it cannot block the request at the head of the queue.
+    /// Returns whether more than half of the pool would still be free after taking `bytes`.
+    ///
+    /// A reader may keep memory that passed this check while it waits for more. Such memory adds up
+    /// to less than half of the pool, so it cannot block the request at the head of the queue.
     pub(crate) fn has_headroom_for(&self, bytes: usize) -> bool {
         self.pool.free_bytes().saturating_sub(bytes) > self.pool.capacity_bytes() / 2
     }
@@ -219,8 +226,8 @@ impl Memory {
         self.pool.free_bytes()
     }
 
-    /// Returns a buffer for a copy of one record, from the pool if possible and otherwise a spare.
-    /// Waits if neither is available.
+    /// Returns a buffer for one record. Prefers pool memory and falls back to a spare. Waits if
+    /// neither is available.
     pub(crate) async fn acquire_record_buffer(&self, bytes: usize) -> RecordBuffer<'_> {
         loop {
             if let Some(buffer) = self.pool.try_lease(bytes) {
@@ -240,7 +247,7 @@ impl Memory {
     }
 }
 
-/// Bytes held by a client connection, counted until dropped.
+/// Data that is lent to a client connection. It counts toward `total_lent_bytes` until dropped.
 struct LentBytes {
     data: Bytes,
     total_lent_bytes: Arc<AtomicUsize>,
@@ -261,7 +268,7 @@ impl Drop for LentBytes {
 
 /// A writable buffer for one record.
 pub(crate) struct RecordBuffer<'a> {
-    /// If the buffer is a spare, the `Memory` to which it must be returned. `None` for a pool
+    /// The allocator that takes the buffer back, if the buffer is a spare. `None` for a pool
     /// buffer.
     return_spare_to: Option<&'a Memory>,
     buffer: Option<Buffer>,
@@ -293,8 +300,8 @@ impl Drop for RecordBuffer<'_> {
     }
 }
 
-/// Holds a read-only record while network operations read it. A spare becomes free once this guard
-/// is dropped and the last operation has finished.
+/// Keeps a read-only record allocated while network operations read it. If the buffer is a spare,
+/// it becomes free once this guard is dropped and the last operation has finished.
 pub(crate) struct RecordBufferGuard<'a> {
     owner: Option<&'a Memory>,
     buffer: Option<Frozen>,

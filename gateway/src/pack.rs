@@ -1,15 +1,16 @@
-//! Packs small objects that arrive together, and belong to the same metadata group, into a shared
-//! stripe. Together they then need only one write and one flush per shard. A stripe with little
-//! data is shortened, that is, stored with fewer than ten data shards.
+//! Packs small objects into shared stripes, so that together they need only one write and one flush
+//! per shard. Objects share a stripe if they arrive together and belong to the same metadata group.
+//! A stripe with little data is shortened: it is stored with fewer than ten data shards.
 //!
-//! The stripes of all metadata groups are written as one batch, so that nodes and metadata replicas
-//! can also share one flush among those stripes. [`batch_timer`] decides when a batch is written:
-//! immediately if no other batch is in flight, and otherwise after a bounded wait. A full stripe is
-//! written immediately.
+//! A *batch* is a set of stripes, from all metadata groups, that are written at the same time.
+//! Batching lets nodes and metadata replicas share one flush among those stripes. [`batch_timer`]
+//! decides when a batch is written: immediately if no other batch is in flight, and otherwise after
+//! a bounded wait. A full stripe is written immediately.
 //!
-//! Only completely received and verified objects enter a stripe, so no client waits for another's
-//! upload. Each object is then committed by its own metadata command, which includes the stripe's
-//! metadata row. The metadata service counts how many of the stripe's bytes belong to live objects.
+//! An object enters a stripe only after it has been completely received and verified, so no client
+//! waits for another's upload. Each object is then committed by its own metadata command, which
+//! includes the stripe's metadata row. The metadata service counts how many of the stripe's bytes
+//! belong to live objects.
 //!
 //! Invariant: while any object is pending, a task is scheduled to write it
 //! ([`is_write_scheduled`](PackerState::is_write_scheduled)).
@@ -46,8 +47,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of objects per stripe.
 const STRIPE_OBJECTS_MAX: usize = 128;
-/// Memory budget for small objects, from their first received byte until they are copied into a
-/// stripe. Each object counts as its size plus [`OBJECT_OVERHEAD_BYTES`].
+/// Total memory for small objects. An object is charged its size plus [`OBJECT_OVERHEAD_BYTES`],
+/// from its first received byte until it is copied into a stripe.
 const MEMORY_BUDGET_BYTES: usize = 64 << 20;
 const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
@@ -55,7 +56,8 @@ const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 pub(crate) struct Packer {
     gateway_state: Arc<GatewayState>,
     state: Mutex<PackerState>,
-    /// Wakes the writer task when the batch may be due earlier than planned.
+    /// Wakes the task that is waiting to write the batch, when the batch may be due earlier than
+    /// planned.
     batch_due_notify: Notify,
     memory_budget: Arc<Semaphore>,
     budget_timeout: Duration,
@@ -72,7 +74,8 @@ pub(crate) struct SmallObject {
 
 /// The location of an object that is durable but not yet committed.
 pub(crate) struct PackedObject {
-    /// Records whether the stripe was committed or abandoned. All objects in the stripe share it.
+    /// A handle to the allocated stripe id, which records whether the stripe was committed or
+    /// abandoned. All objects in the stripe share it.
     pub(crate) stripe_ticket: StripeTicket,
     pub(crate) stripe_row: StripeRow,
     pub(crate) extent: Extent,
@@ -107,7 +110,7 @@ struct PendingObject {
     trace: Option<Arc<Trace>>,
 }
 
-/// A handle to an object that is being packed.
+/// Yields a queued object's location once its stripe is durable.
 pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>);
 
 impl PackHandle {
@@ -148,9 +151,9 @@ impl Packer {
     /// Reserves memory for an object that will share a stripe. Returns `None` if the object must
     /// take the ordinary write path instead, because it is empty or exceeds `SMALL_BYTES_MAX`.
     ///
-    /// Also returns `None` for an object above `TINY_BYTES_MAX` if reserving would leave less than
-    /// half of the budget free. Otherwise slow uploads of such objects could use up the budget and
-    /// delay smaller objects.
+    /// An object larger than `TINY_BYTES_MAX` also gets `None` if it would leave less than half of
+    /// the budget free. This keeps slow uploads of such objects from using up the budget and
+    /// delaying smaller objects.
     pub(crate) async fn reserve_object_buffer(
         &self,
         size: u64,
@@ -228,8 +231,8 @@ impl Packer {
         }
     }
 
-    /// Takes the pending objects as a batch if it is due. Returns `Ok(None)` if no object is
-    /// pending, and `Err` with the due time if it is too early.
+    /// Takes the pending objects as a batch, if the batch is due. Returns `Ok(None)` if no object
+    /// is pending, or `Err(deadline)` if the batch is not due yet.
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Drop objects whose requests were cancelled.
@@ -289,10 +292,12 @@ fn count_objects(pending_by_group: &PendingByGroup) -> usize {
     pending_by_group.values().map(Vec::len).sum()
 }
 
-/// Returns whether objects of these lengths fill a stripe. They do if there are
-/// `STRIPE_OBJECTS_MAX` of them, or if each shard would be at least as large as both the longest
-/// object and `TINY_BYTES_MAX`. An object then spans at most two shards, so a larger stripe would
-/// not make a GET read from noticeably fewer nodes.
+/// Returns whether objects of these lengths fill a stripe. A stripe is full if it has
+/// `STRIPE_OBJECTS_MAX` objects, or if its shards are large enough.
+///
+/// Shards are large enough once they reach both `TINY_BYTES_MAX` and the length of the longest
+/// object. An object then spans at most two shards, so a larger stripe would barely reduce the
+/// number of nodes that a GET reads from.
 pub(crate) fn fills_stripe(object_lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest_bytes = object_lengths
         .clone()
@@ -375,8 +380,8 @@ impl Drop for StripeBatch {
     }
 }
 
-/// Splits the objects into consecutive runs that each fit in a stripe of this shape. More than one
-/// run is needed only in very small clusters, whose stripes are narrow.
+/// Splits the objects, in order, into lists that each fit in one stripe of `shape`. Only very small
+/// clusters, whose stripes have few data shards, need more than one list.
 fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObject>> {
     let (mut runs, mut run_bytes) = (Vec::<Vec<PendingObject>>::new(), 0);
     for object in objects {

@@ -1,13 +1,17 @@
 //! **The PUT protocol** for objects and parts. Each numbered step says what a crash there leaves
 //! behind.
 //!
-//! Memory use is bounded by three stripes, regardless of object size: while stripe *n* is written
-//! to the nodes, *n* + 1 is encoded and *n* + 2 received. A request that cannot get more memory
-//! proceeds with one stripe. Slow clients get shorter stripes when memory is scarce ([`planner`]).
+//! A request uses memory for at most three stripes, regardless of object size. While stripe *n* is
+//! written to the nodes, *n* + 1 is encoded and *n* + 2 is received. A request that cannot get more
+//! memory proceeds with one stripe. Slow clients get shorter stripes when memory is scarce
+//! ([`planner`]).
 //!
 //! Small objects take a separate path, [`small`], and share stripes. Encrypted objects are
 //! encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only
 //! ciphertext.
+//!
+//! A *stripe row* is the metadata record of a stripe. An object's *manifest* lists its *extents*,
+//! which are byte ranges in stripes.
 //!
 //! Invariant: a PUT is acknowledged only after all shards of every stripe are durable
 //! ([`DurableStripe`]) and the commit has succeeded.
@@ -57,9 +61,9 @@ use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 const STRIPES_IN_FLIGHT_MAX: usize = 2;
 
 impl Gateway {
-    /// Stores an object or a part. On success the data is durable and visible; on failure nothing
+    /// Stores an object or a part. On success, the data is durable and visible. On failure, nothing
     /// becomes visible, unless the error says that the outcome is unknown. Dropping the future
-    /// leaves only garbage, which is collected.
+    /// leaves only unreferenced shards, which garbage collection removes.
     pub async fn put(
         &self,
         authorizer: &dyn Authorize,
@@ -101,8 +105,9 @@ impl Gateway {
         .await
     }
 
-    /// Steps 1 to 6: writes the data durably to stripes of a metadata group, without committing
-    /// them. `user_flow` identifies the user, so that waits for memory are fair among users.
+    /// Runs steps 1 to 6: writes the data durably to stripes that belong to the metadata group
+    /// `group`, without committing them. `user_flow` identifies the user, so that waits for memory
+    /// are fair among users.
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
@@ -144,8 +149,8 @@ impl Gateway {
                 break;
             };
             // 1. Allocate a stripe id under the gateway's metadata lease, and memory for one
-            //    stripe. A crash leaves only an unused id, which needs no cleanup other than ending
-            //    that lease.
+            //    stripe. A crash leaves only an unused id. Ending the lease is all the cleanup that
+            //    it needs.
             let stripe_ticket = lease.allocate_stripe(group);
             let stripe_id = stripe_ticket.id();
             let buffers = acquire_stripe_memory(
@@ -158,9 +163,9 @@ impl Gateway {
             .await?;
             failpoints::trigger(failpoints::LEASED);
 
-            // 2. Fill the stripe from the source, directly or through the cipher, while earlier
-            //    stripes are written. A crash leaves nothing of this stripe; the shards of earlier
-            //    ones are garbage, since no manifest references them.
+            // 2. Fill the stripe from the source, encrypting if required, while earlier stripes are
+            //    written. A crash leaves nothing of this stripe. The shards of earlier stripes
+            //    become garbage, since no manifest references them.
             let fill_future = async {
                 match &data_key {
                     None => {
@@ -191,8 +196,8 @@ impl Gateway {
                     .await??;
             failpoints::trigger(failpoints::RECEIVED);
 
-            // 3. Encode in place, with all checksums in the same pass. A crash leaves the same
-            //    garbage as step 2.
+            // 3. Compute the parity in place, and all checksums in the same pass. A crash leaves
+            //    the same garbage as step 2.
             let encode_future = gateway_state
                 .counters
                 .encode
@@ -229,8 +234,8 @@ impl Gateway {
                 hash_submitter,
             ));
         }
-        // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as
-        // garbage.
+        // Finish step 6 for the stripes that are still in flight. A crash leaves up to 14 durable
+        // shards per stripe as garbage.
         while !writes_in_flight.is_empty() {
             written_stripes.record_result(writes_in_flight.next().await)?;
         }
@@ -317,7 +322,7 @@ fn validate_request(destination: &WriteDestination, size: u64) -> Result<(), Wri
 }
 
 /// Acquires memory for one more stripe. To avoid deadlock, a request never waits for memory while
-/// it holds other stripes; it first waits for those stripes to be written, which frees their
+/// it holds other stripes. It first waits for those stripes to be written, which frees their
 /// memory.
 async fn acquire_stripe_memory<F>(
     gateway_state: &GatewayState,
@@ -349,7 +354,7 @@ where
     }
 }
 
-/// Runs `work` while also polling the stripe writes. Fails as soon as a write fails.
+/// Awaits `work` while also polling the stripe writes in flight. Fails as soon as a write fails.
 async fn drive_writes_during<F, W>(
     writes_in_flight: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
@@ -396,8 +401,8 @@ async fn write_stripe(
     ));
     let stripe = trace::with_span("write stripe", write_future).await?;
     failpoints::trigger(failpoints::DURABLE);
-    // Wait for the hash here, so that the stripe's memory is free by the time the stripe counts as
-    // written.
+    // Wait for the ETag hasher here, because it reads the stripe's memory. That memory must be free
+    // by the time the stripe counts as written.
     if let Some(pending_hash) = pending_hash
         && !pending_hash.wait().await
     {
@@ -429,8 +434,8 @@ impl WrittenStripes {
         Ok(())
     }
 
-    /// Sorts the stripes into object order. Extents count plaintext bytes, even for an encrypted
-    /// object.
+    /// Converts the stripes to rows and extents, in object order. Extents count plaintext bytes,
+    /// even for an encrypted object.
     fn into_durable_data(mut self, is_encrypted: bool) -> DurableData {
         self.stripes
             .sort_unstable_by_key(|stripe| stripe.stripe_number);
@@ -468,13 +473,13 @@ pub(crate) struct DurableData {
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: TransportSet,
-    /// The small-object batch, if the data is in a shared stripe. Held until the commit, since the
-    /// next batch waits for this batch to finish.
+    /// If the data is in a shared stripe, the batch of small objects that wrote it. Held until the
+    /// commit, because the next batch waits for this one to finish.
     pub(crate) batch: Option<Arc<StripeBatch>>,
 }
 
 impl DurableData {
-    /// Appends the data that follows in the object.
+    /// Appends `next_data`, which must come directly after this data in the object.
     pub(crate) fn append(&mut self, next_data: Self) {
         self.stripe_tickets.extend(next_data.stripe_tickets);
         self.rows.extend(next_data.rows);

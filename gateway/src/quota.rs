@@ -1,11 +1,11 @@
 //! Enforces bucket and user quotas in the gateway.
 //!
-//! Before reading the body, the gateway checks a usage sample that is at most a second old, and
-//! rejects a write that cannot fit.
+//! Before reading the body, the gateway rejects a write that cannot fit. This check uses a *usage
+//! sample*: a cached measurement that is at most a second old.
 //!
-//! A bucket's quota is also enforced exactly at commit. Each metadata group has a share of the
-//! quota, and rejects commits that exceed that share. The gateway then rebalances the shares, and
-//! rejects the write only if all groups together have too little quota left.
+//! A bucket's quota is also enforced exactly, at commit time. Each metadata group has a share of
+//! the quota, and rejects commits that exceed that share. The gateway then rebalances the shares,
+//! and rejects the write only if all groups together have too little quota left.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -30,8 +30,8 @@ const USAGE_TTL: Duration = Duration::from_secs(1);
 const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns whether the bucket or its owner has a storage quota. Conservatively true for an unknown
-/// bucket.
+/// Returns whether the bucket or its owner has a storage quota. Returns true for an unknown bucket,
+/// to be safe.
 fn has_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool {
     bucket_name
         .and_then(|name| config.buckets.get(name))
@@ -57,13 +57,13 @@ fn has_byte_or_object_limit(quota: Quota) -> bool {
     quota.bytes.is_some() || quota.objects.is_some()
 }
 
-/// The write being checked.
+/// A write whose quotas are being checked.
 struct PendingWrite<'a> {
     authorizer: &'a dyn Authorize,
     destination: &'a WriteDestination,
     bucket: &'a AuthorizedBucket,
-    /// The usage that must fit within the quota. For a part, it includes one object, although that
-    /// object is added only when the upload is completed.
+    /// The usage that must fit within the quota. A part counts as one object here, although the
+    /// object is created only when the multipart upload is completed.
     required_usage: Usage,
 }
 
@@ -104,7 +104,7 @@ impl Gateway {
         destination: &WriteDestination,
         size: u64,
     ) -> Result<(), WriteError> {
-        // Fast path: most buckets have no quota, so skip the cost of authorizing.
+        // Fast path: most buckets have no quota, and then there is no need to authorize here.
         if !has_storage_quota(&self.metadata().config(), authorizer.bucket_name()) {
             return Ok(());
         }
@@ -160,8 +160,8 @@ impl Gateway {
                     tokio::time::sleep_until(sample.measured_at + USAGE_TTL_WHEN_FULL).await;
                 }
                 let measured_at = Instant::now();
-                // If the query fails, or usage is still being counted, leave enforcement to the
-                // commit.
+                // If the query fails, or the metadata groups are still counting their existing
+                // objects, admit the write. The commit still enforces the bucket's quota.
                 let fetched_usage = timeout(
                     USAGE_QUERY_TIMEOUT.scaled(),
                     self.fetch_usage(&scope, quota),
@@ -215,8 +215,9 @@ impl Gateway {
     ) -> Result<Option<Usage>, MetadataError> {
         let metadata = self.metadata();
         match scope {
-            // `allocate_quota` also corrects the groups' shares if they do not add up to the quota.
-            // It runs in its own task, since the correction can outlast the caller's timeout.
+            // `allocate_quota` returns the usage. It also corrects the metadata groups' shares if
+            // they do not add up to the quota. Run it in its own task, because the correction can
+            // outlast the caller's timeout.
             QuotaScope::Bucket(bucket_id) => {
                 let (metadata, bucket_id) = (metadata.clone(), *bucket_id);
                 let allocation_task =
@@ -344,8 +345,8 @@ impl Gateway {
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         );
-        // Lock the bucket's cached usage sample, so that one request rebalances at a time. One
-        // rebalancing may also free enough quota for the requests that wait for the lock.
+        // Lock the bucket's cached usage sample, so that only one request rebalances at a time. Its
+        // rebalancing may also leave enough quota for the requests that are waiting for the lock.
         let sample_lock = self.shared.usage_cache.get_or_insert(scope.clone());
         let _guard = sample_lock.lock().await;
         match self
@@ -366,7 +367,7 @@ impl Gateway {
 }
 
 impl PendingWrite<'_> {
-    /// Returns the usage that the write adds.
+    /// Returns the usage that the write adds. Unlike in `required_usage`, a part adds no object.
     fn added_usage(&self) -> Usage {
         match self.destination {
             WriteDestination::Object { .. } => self.required_usage,

@@ -21,8 +21,8 @@ const RESULT_TTL: Duration = Duration::from_secs(1);
 /// stopped responding.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whether the gateway is draining (shutting down), and the cached result of the last readiness
-/// check.
+/// Checks readiness and caches the result. A gateway that is draining (shutting down) is never
+/// ready.
 #[derive(Default)]
 pub(crate) struct ReadinessChecker {
     is_draining: AtomicBool,
@@ -36,7 +36,6 @@ impl ReadinessChecker {
         self.is_draining.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether the gateway is shutting down.
     pub(crate) fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Relaxed)
     }
@@ -62,8 +61,8 @@ impl ReadinessChecker {
         let result = match probe_metadata(metadata).await {
             Ok(()) => check_readable(&metadata.map(), &nodes.view_for_writing()),
             Err((group, reason)) => {
-                // The error includes internal network addresses, so only log it; the readiness
-                // response names just the group.
+                // The error includes internal network addresses, so it goes only to the log. The
+                // readiness response names just the group.
                 if was_ready {
                     tracing::warn!(
                         %group,
@@ -87,7 +86,8 @@ enum ProbeError {
     Timeout,
 }
 
-/// Queries every metadata group. On failure, returns a group that did not respond, and why.
+/// Queries every metadata group. On failure, returns one group that did not respond, with its
+/// error.
 async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
     let group_0_probe = async { metadata.refresh_config().await.map(drop) };
     let probe_group = async |group: MetaGroupId| {

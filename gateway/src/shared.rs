@@ -1,5 +1,6 @@
 //! State shared by a gateway's read and write paths: the metadata client, node connections, memory,
-//! the cache, counters, and the gateway's *lease* (its session with the metadata service).
+//! the cache and counters. It also holds the gateway's *lease*, which is its session with the
+//! metadata service.
 
 use crate::cache::ReadCache;
 use crate::etag::EtagFactory;
@@ -26,9 +27,9 @@ use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 /// Losing a second lease within this time suggests that another gateway has the same name.
 const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
-/// Maximum number of concurrent metadata commits that pin an object version (keep its data for an
-/// open object handle) or unpin it. A client that disconnects closes all its object handles at
-/// once, and the resulting commits must not flood the metadata service.
+/// Maximum number of concurrent metadata commits that pin or unpin an object version. A pin keeps
+/// the version's data for an open object handle. A client that disconnects closes all its handles
+/// at once, and the resulting commits must not flood the metadata service.
 pub(crate) const PIN_COMMITS_MAX: usize = 32;
 
 pub(crate) struct GatewayState {
@@ -38,8 +39,8 @@ pub(crate) struct GatewayState {
     pub(crate) metadata: Metadata,
     pub(crate) lease: ArcSwap<Lease>,
     pub(crate) lease_replacement: LeaseReplacement,
-    /// Serializes the cluster map refreshes that start when a node rejects this gateway's map as
-    /// outdated.
+    /// Allows only one cluster map refresh at a time. A refresh starts when a node rejects this
+    /// gateway's map as outdated.
     pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
     pub(crate) nodes: NodeRegistry,
     pub(crate) memory: Memory,
@@ -55,7 +56,7 @@ pub(crate) struct GatewayState {
     pub(crate) read_timeout: Duration,
     pub(crate) read_renewal_interval: Duration,
     pub(crate) replaced_read_timeout: Duration,
-    /// Limits the concurrent commits that pin or unpin an object version for an open object handle.
+    /// Enforces `PIN_COMMITS_MAX`.
     pub(crate) pin_commit_permits: tokio::sync::Semaphore,
     pub(crate) lifecycle_day_length: Duration,
     pub(crate) encryption: EncryptionSettings,
@@ -73,9 +74,10 @@ pub(crate) struct LeaseReplacement {
 }
 
 impl GatewayState {
-    /// Returns the current lease, whose id is part of every command id and stripe id. If the
-    /// cluster has ended that lease, also starts acquiring a new one, since an ended lease no
-    /// longer protects reads from garbage collection.
+    /// Returns the current lease, whose id is part of every command id and stripe id.
+    ///
+    /// If the cluster has ended that lease, this also starts acquiring a new one. An ended lease no
+    /// longer keeps garbage collection from deleting data that this gateway is reading.
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
@@ -84,7 +86,8 @@ impl GatewayState {
         lease
     }
 
-    /// Acquires a new lease in the background, unless `ended_lease_id` is already being replaced.
+    /// Acquires a new lease in the background. Does nothing if a replacement is in progress, or if
+    /// `ended_lease_id` is no longer the current lease.
     pub(crate) fn replace_ended_lease(self: &Arc<Self>, ended_lease_id: LeaseId) {
         if self
             .lease_replacement
@@ -93,8 +96,8 @@ impl GatewayState {
         {
             return;
         }
-        // A command that was in flight may report the end of a lease that has already been
-        // replaced.
+        // The report may be outdated: a command that was in flight can fail with a lease that has
+        // since been replaced.
         if self.lease.load().id() != ended_lease_id {
             return self
                 .lease_replacement
@@ -150,8 +153,8 @@ impl GatewayState {
         }
     }
 
-    /// Returns a cluster map newer than `stale_epoch`, the epoch that a node has rejected as
-    /// outdated. Returns `None` if the metadata service is unavailable.
+    /// Returns a cluster map that is newer than `stale_epoch`, after a node has rejected that epoch
+    /// (map version) as outdated. Returns `None` if the metadata service is unavailable.
     pub(crate) async fn fetch_newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
         let cached_map = self.metadata.map();

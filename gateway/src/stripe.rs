@@ -1,14 +1,19 @@
-//! The stages of a stripe being written: filled with object data, encoded in place, and given shard
-//! headers that name the destination disks. A shard's *record* is what a node receives: the header,
-//! a table of block checksums, and the payload.
+//! The stages of a stripe that is being written:
+//!
+//! 1. [`StripeBuilder`] is filled with object data.
+//! 2. [`EncodedStripe`] also has parity and checksums, computed in place.
+//! 3. [`AddressedStripe`] also has shard headers, which name the destination disks.
+//!
+//! A shard's *record* is what a storage node receives: the header, a table of block checksums, and
+//! the payload.
 //!
 //! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
 //! is copied only once, from the upload's body into the stripe's memory. Each shard has its own
-//! buffer, held until its node has accepted the shard, so a hung node pins only its own shard of
-//! each stripe.
+//! buffer, held until its node has accepted the shard. A hung node therefore ties up only one
+//! buffer per stripe.
 //!
-//! A shortened stripe has fewer than ten data shards, and no buffers for the omitted ones. A parity
-//! buffer's position can therefore differ from its shard index.
+//! A *shortened* stripe has fewer than ten data shards, and no buffers for the omitted ones. A
+//! parity shard's position in the list of buffers can therefore differ from its shard index.
 
 mod encoding;
 
@@ -25,11 +30,12 @@ use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId};
 /// encoding.
 const STAGGER_BYTES: usize = 256;
 /// Shards shorter than this are not offset by `STAGGER_BYTES`. They fit in the CPU cache anyway,
-/// and an offset could make a one-page shard record span two pages.
+/// and an offset could push a record that fits in one page onto a second page.
 const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 
-/// Data is copied in chunks of this size. For larger copies glibc uses `rep movsb`. On AMD CPUs,
-/// copying freshly encrypted data with that instruction takes twice as long as encrypting the data.
+/// Data is copied in chunks of this size, because glibc uses `rep movsb` for larger copies. On AMD
+/// CPUs, copying freshly encrypted data with that instruction takes twice as long as encrypting the
+/// data.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
@@ -95,8 +101,8 @@ fn copy_in_chunks(source: &[u8], destination: &mut [u8]) {
 }
 
 impl StripeBuilder {
-    /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` unless there is
-    /// one for each stored shard.
+    /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` if the number of
+    /// buffers differs from the number of shards.
     pub(crate) fn new(buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
         (buffers.len() == geometry.shape.total_shards()).then_some(Self {
             shard_buffers: buffers,
@@ -163,7 +169,7 @@ impl StripeBuilder {
     }
 
     /// Shrinks the stripe to the data received so far, and redistributes that data over the shorter
-    /// shards.
+    /// shards. Returns `None` if the stripe is empty.
     pub(crate) fn truncate(mut self) -> Option<Self> {
         let geometry = StripeGeometry::with_shape(self.filled_bytes, self.geometry.shape)?;
         let mut received_data = Vec::with_capacity(self.filled_bytes);
@@ -226,8 +232,8 @@ impl EncodedStripe {
             })
     }
 
-    /// The CRC-64/NVME of each block of the data shards, padding included, in the order of the
-    /// object's bytes.
+    /// Returns the CRC-64/NVME of each block of the data shards, in object order. The blocks
+    /// include the padding.
     pub(crate) fn data_block_checksums(&self) -> impl Iterator<Item = u64> {
         self.block_checksums
             .iter()
@@ -258,7 +264,8 @@ impl EncodedStripe {
             })
     }
 
-    /// Writes the shard headers, which name each shard's disk and the cluster map's `epoch`.
+    /// Writes the shard headers. Each contains the shard's destination disk and `epoch`, the
+    /// version of the cluster map.
     pub(crate) fn write_headers(
         self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -322,7 +329,7 @@ impl AddressedStripe {
         self.records.get(index.get())?.clone()
     }
 
-    /// Returns shared handles to the object data, in order.
+    /// Returns the object data as one reference-counted slice per data shard, in object order.
     pub(crate) fn object_chunks(&self) -> impl Iterator<Item = Frozen> {
         let header_bytes = payload_offset_bytes(self.geometry.shard_bytes);
         self.records

@@ -22,14 +22,14 @@ pub(crate) enum QuotaScope {
 pub(crate) struct UsageSample {
     pub(crate) measured_at: Instant,
     pub(crate) measured_usage: Usage,
-    /// Usage of the writes admitted since the measurement. This is an upper bound, since those
-    /// writes may replace existing objects or fail. The gateway therefore uses it only to decide
-    /// when to measure again, never to reject a write.
+    /// Usage of the writes that passed the quota check since the measurement. This is an upper
+    /// bound, since those writes may replace existing objects or fail. The gateway therefore uses
+    /// it only to decide when to measure again, never to reject a write.
     pub(crate) admitted_usage: Usage,
 }
 
-/// The cached sample of one scope. Locked while usage is measured, or while the quota is
-/// redistributed among the metadata groups.
+/// The cached sample of one bucket or user. Locked while its usage is measured, or while its quota
+/// is redistributed among the metadata groups.
 type UsageEntry = tokio::sync::Mutex<Option<UsageSample>>;
 
 #[derive(Default)]

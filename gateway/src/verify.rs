@@ -1,5 +1,5 @@
-//! Asks nodes to read shards from disk and verify them, for operator commands and demos. Damaged
-//! shards are not repaired.
+//! Asks storage nodes to read shards from disk and verify them. Used by operator commands and
+//! demos. Damaged shards are not repaired.
 
 use crate::gateway::Gateway;
 use crate::nodes::NodeRegistry;
@@ -11,7 +11,7 @@ use tenfour_types::shard_service::{FromNode, ShardRef, ToNode};
 use tenfour_types::{NodeId, ShardIndex, StripeRow};
 use tokio::time::timeout;
 
-/// Shards per request; a node accepts at most 256.
+/// Number of shards per request. A node accepts at most 256.
 const SHARDS_PER_REQUEST: usize = 200;
 /// This timeout is long because the node may have to read 1 MiB from a busy disk for each shard in
 /// a request.
@@ -56,8 +56,8 @@ impl Gateway {
     }
 }
 
-/// Returns the shards that the node confirms to be intact. The `usize` beside each shard is its
-/// stripe's position in the caller's list.
+/// Returns the shards that the node confirms to be intact. In both the argument and the result,
+/// each shard is paired with its stripe's position in the caller's list.
 async fn verify_shards_on_node(
     nodes: &NodeRegistry,
     node: NodeId,

@@ -1,5 +1,5 @@
-//! [`DeviceCodec`]: a [`Codec`] that runs on a GPU (the *device*), with the CPU codec for
-//! verification and fallback.
+//! [`DeviceCodec`] is a [`Codec`] that runs on a GPU (the *device*). It uses the CPU codec for
+//! verification and as a fallback.
 //!
 //! Each stripe on the device occupies a *slot*, one of a few preallocated buffers. A stripe is
 //! processed on the CPU instead if:
@@ -8,18 +8,18 @@
 //! - the shards are too large for a slot, or no slot is free;
 //! - the device has ever failed, hung or returned wrong data.
 //!
-//! Callers see only two differences from the CPU codec: a call blocks while it waits for the
-//! device, and it makes small allocations. Block CRCs are always computed on the CPU. The data
-//! shards' CRCs are computed while the device computes parity.
+//! Unlike the CPU codec, this codec blocks while it waits for the device, and it makes small
+//! allocations. Callers see no other difference. Block CRCs are always computed on the CPU. The
+//! data shards' CRCs are computed while the device computes parity.
 //!
 //! Every byte that the device computes is verified. [`fold_shard`] reduces (*folds*) a shard to a
 //! 64-byte fingerprint, called a *line*. The CPU runs the same encoding or reconstruction on the
 //! lines of the source shards. Folding is linear, so the result must equal the lines of the
 //! device's output shards.
 //!
-//! Invariant: device output reaches the caller's memory only after verification, and the calling
-//! thread does the copy. A device that keeps writing after it was disabled can therefore corrupt
-//! only the slots, never the caller's memory.
+//! Invariant: the calling thread copies the device's output to the caller's memory, and only after
+//! verifying it. A device that keeps writing after it was disabled can therefore corrupt only the
+//! slots.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -103,9 +103,11 @@ impl<D: Device> DeviceCodec<D> {
         }))
     }
 
-    /// Waits for the device, checks that its output shards fold to `expected_lines`, and copies the
-    /// shards to `outputs`. Also fills `checksums`, if given. A mismatch disables the device.
-    /// Returns `false` if the device is disabled, in which case the caller must recompute the
+    /// Waits for the device, verifies its output shards, and copies them to `outputs`. Also writes
+    /// their block CRCs to `checksums`, if given. If a shard does not fold to its entry in
+    /// `expected_lines`, the device is disabled.
+    ///
+    /// Returns `false` if the device is disabled for any reason. The caller must then recompute the
     /// outputs on the CPU.
     fn wait_and_copy_verified<'a>(
         &self,
@@ -155,7 +157,8 @@ fn fits_in_slot(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) ->
         && lengths.into_iter().all(|length| length == shard_bytes)
 }
 
-/// Plans a reconstruction, if the arguments are valid for [`Codec::reconstruct`] and fit in a slot.
+/// Plans a reconstruction. Returns `None` if no shard is requested, if the arguments are invalid
+/// for [`Codec::reconstruct`], or if the shards do not fit in a slot.
 fn plan_rebuild(
     present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
     rebuild_buffers: &[(usize, &mut [u8])],
@@ -277,7 +280,8 @@ impl<D: Device> Codec for DeviceCodec<D> {
         self.cpu_codec.reconstruct(present_shards, rebuild_buffers)
     }
 
-    /// Runs on the CPU: updating parity for one shard is not worth a round trip to the device.
+    /// Always runs on the CPU, because updating parity for one shard is not worth a round trip to
+    /// the device.
     fn update(
         &self,
         index: usize,

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Cumulative counters.
+/// Cumulative counts of where stripes were processed.
 #[derive(Debug, Default)]
 pub(crate) struct OffloadCounters {
     /// Stripes encoded or rebuilt on the device.
@@ -13,7 +13,8 @@ pub(crate) struct OffloadCounters {
     /// Stripes that were meant for the device but ran on the CPU, because the device was disabled
     /// or had no free stripe buffer.
     pub(crate) declined_stripes: AtomicU64,
-    /// Stripes redone on the CPU after the device failed on them.
+    /// Stripes that were submitted to the device, but had to be redone on the CPU because the
+    /// device failed.
     pub(crate) cpu_fallback_stripes: AtomicU64,
     /// Stripes that were sent straight to the CPU, without trying the device.
     pub(crate) direct_cpu_stripes: AtomicU64,

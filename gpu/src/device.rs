@@ -1,10 +1,10 @@
-//! [`Device`]: an accelerator that encodes and reconstructs batches of stripes. The production
-//! implementation uses CUDA. Tests use the same kernels compiled for the CPU, optionally with
-//! injected faults.
+//! [`Device`] is an accelerator that encodes and reconstructs batches of stripes. The production
+//! implementation runs CUDA kernels on a GPU. Tests use the same kernels compiled for the CPU,
+//! optionally with injected faults.
 //!
-//! A job is the work for one stripe, and its *slot* is the buffer that holds the stripe. The device
-//! owns the slot until the job completes. If the device hangs, it may still write to the slot
-//! later. The slot is then leaked, and the caller continues without it.
+//! A job encodes or reconstructs one stripe. Its *slot* is the buffer that holds the stripe. The
+//! device owns the slot until the job completes. If the device hangs, it may still write to the
+//! slot later. The slot is then leaked, and the caller continues without it.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,11 +17,13 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 use crate::host_memory::{RegisteredRanges, RegisteredSlice};
 use crate::work::{Stripe, StripeOperation};
 
-/// Number of lanes (CUDA streams). Each lane runs one batch at a time. Three lanes let one batch
-/// copy in while a second computes and a third copies out.
+/// Number of lanes. A lane is a CUDA stream that runs one batch of jobs at a time. With three
+/// lanes, one batch can be copied to the device while a second is computed and a third is copied
+/// back.
 pub(crate) const LANE_COUNT: usize = 3;
 
-/// A device that runs the kernels. All methods are called on the thread that created the device.
+/// An accelerator that runs the erasure coding kernels. All methods are called on the thread that
+/// created the device.
 pub(crate) trait Device: Sized + Debug + 'static {
     /// Host and device memory for one stripe.
     type Slot: Slot;
@@ -32,32 +34,34 @@ pub(crate) trait Device: Sized + Debug + 'static {
     /// Allocates memory for one stripe with shards of up to `SHARD_BYTES_MAX`.
     fn allocate_slot(&mut self) -> Result<Self::Slot, DeviceError>;
 
-    /// Returns the registered (pinned) ranges of host memory, which the device reads without a
-    /// staging copy.
+    /// Returns the ranges of host memory that are registered (pinned) with the driver. The device
+    /// reads source shards in those ranges directly. Other source shards must first be copied to
+    /// the slot's staging buffer.
     fn registrations(&self) -> RegisteredRanges;
 
-    /// Starts running `jobs` (copy in, compute, copy out) and returns without waiting. `lane_index` must
-    /// be the index of an idle lane.
+    /// Starts `jobs` as one batch, and returns without waiting. The batch copies the source shards
+    /// to the device, runs the kernels, and copies the output shards back. The lane `lane_index`
+    /// must be idle.
     fn launch(
         &mut self,
         lane_index: usize,
         jobs: &mut [StripeJob<Self::Slot>],
     ) -> Result<(), DeviceError>;
 
-    /// Whether all work launched in `lane_index` has finished.
+    /// Whether the batch launched in lane `lane_index` has finished.
     fn is_done(&mut self, lane_index: usize) -> Result<bool, DeviceError>;
 }
 
-/// The host side of a stripe's memory.
+/// The part of a slot that is in host memory.
 pub(crate) trait Slot: Send + Debug + 'static {
-    /// Staging buffer for sources that are not in registered memory.
+    /// Returns the staging buffer, for source shards that are not in registered memory.
     fn inputs(&mut self) -> &mut [u8];
 
     /// The output shards, stored consecutively.
     fn outputs(&self) -> &[u8];
 }
 
-/// The work for one stripe, with its slot.
+/// An operation on one stripe, with the slot that holds the stripe.
 #[derive(Debug)]
 pub(crate) struct StripeJob<S> {
     pub(crate) work: StripeOperation,
@@ -75,8 +79,9 @@ pub(crate) enum InputLocation {
     Registered(RegisteredSlice),
 }
 
-/// Groups the jobs that have the same kernel and coefficients, in order of first appearance.
-/// `slot_address` takes a job's index and slot, and returns the slot's start address.
+/// Groups the jobs by operation, which means by kernel and coefficients. The groups are in order of
+/// first appearance. `slot_address` takes a job's index and slot, and returns the slot's start
+/// address.
 pub(crate) fn group_by_work<S>(
     jobs: &[StripeJob<S>],
     slot_address: impl Fn(usize, &S) -> u64,
@@ -117,12 +122,13 @@ pub enum DeviceError {
         /// Size of each shard.
         shard_bytes: usize,
     },
-    /// The requested stripes or copy do not fit in the buffer, or the shard size is invalid.
+    /// A buffer in GPU memory is too small for the requested stripes or for a copy, or the shard
+    /// size is invalid.
     #[error("{}", memory_error_message(*.stripes, *.shard_bytes, *.bytes))]
     Memory {
-        /// Number of stripes requested; 0 for a plain copy.
+        /// Number of stripes requested, or 0 if the operation was a memory copy.
         stripes: usize,
-        /// Size of each shard, or of the plain copy.
+        /// Size of each shard, or the size of the copy if `stripes` is 0.
         shard_bytes: usize,
         /// Size of the buffer.
         bytes: usize,
@@ -149,8 +155,8 @@ fn memory_error_message(stripes: usize, shard_bytes: usize, buffer_bytes: usize)
 }
 
 impl DeviceError {
-    /// Formats the error for a failed device startup. For a timeout, appends a hint on how to keep
-    /// the driver loaded.
+    /// Formats the error for a failed device startup. For a timeout, appends a hint to enable the
+    /// NVIDIA persistence daemon.
     pub(crate) fn startup_message(&self) -> String {
         match self {
             Self::Hung(_) => format!(

@@ -1,7 +1,10 @@
-//! BLAKE3 of data in GPU (device) memory. BLAKE3 hashes its input as a binary tree. The device
-//! computes the chaining value (intermediate hash) of each subtree of [`SUBTREE_BYTES`]. The CPU
-//! hashes the last subtree and the upper levels of the tree, so only the last subtree's data has to
-//! be copied to the host.
+//! BLAKE3 of data in GPU (device) memory. BLAKE3 hashes its input as a binary tree, whose leaves
+//! are 1 KiB chunks.
+//!
+//! The input is divided into subtrees of [`SUBTREE_BYTES`]. For each subtree except the last, the
+//! device computes the chaining value, which is the subtree's intermediate hash. The CPU hashes the
+//! last subtree and the upper levels of the tree. Only the last subtree's data has to be copied to
+//! the host.
 //!
 //! Invariant: the CPU always hashes the last subtree, even if that subtree is full. The device
 //! therefore never computes the root node, which BLAKE3 finalises differently.
@@ -15,8 +18,8 @@ pub(crate) const SUBTREE_LEVELS: u32 = 8;
 /// Input bytes covered by one chaining value from the device.
 pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << SUBTREE_LEVELS;
 
-/// Returns the number of subtrees that the device hashes for an input of the given length: all but
-/// the last.
+/// Returns the number of subtrees that the device hashes for an input of the given length. The
+/// count excludes the last subtree.
 pub(crate) fn subtree_count(input_bytes: usize) -> usize {
     input_bytes.saturating_sub(1) / SUBTREE_BYTES
 }
@@ -61,8 +64,8 @@ fn merge_chaining_values(chaining_values: &[ChainingValue]) -> ChainingValue {
     }
 }
 
-/// Returns how many of `count` subtrees go under the left child: the largest power of two below
-/// `count`.
+/// Returns how many of `count` subtrees belong to the left child of their common parent node. This
+/// is the largest power of two below `count`.
 fn left_subtree_count(count: usize) -> usize {
     count.div_ceil(2).next_power_of_two()
 }

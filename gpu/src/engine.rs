@@ -172,8 +172,9 @@ impl<D: Device> DeviceEngine<D> {
     pub(crate) fn wait(&self, pending_job: &PendingJob<D::Slot>) -> Option<StripeJob<D::Slot>> {
         let batch_timeout = self.shared.batch_timeout;
         // At worst, a job spends one batch timeout in the queue and another one running. If three
-        // timeouts pass, either the engine thread is hung or the whole process was suspended. Wait
-        // for one more timeout, so that a suspension does not disable the device.
+        // timeouts pass, either the engine thread is hung or the whole process was suspended. In
+        // that case, wait for a fourth timeout. After a suspension, this gives the engine thread
+        // time to reply, so the device is not disabled by mistake.
         let result = pending_job
             .0
             .recv_timeout(batch_timeout * 3)
@@ -195,8 +196,8 @@ impl<D: Device> DeviceEngine<D> {
         }
     }
 
-    /// Starts shutting down. The thread frees the device's resources once all slots have been
-    /// returned.
+    /// Starts shutting down. The engine thread frees the device's resources once all slots have
+    /// been released.
     pub(crate) fn shutdown(&self) {
         self.shared.state.lock().is_stopping = true;
         self.shared.state_changed.notify_one();
@@ -244,8 +245,9 @@ impl<S> SharedEngineState<S> {
         }
     }
 
-    /// Disables the device, unless it is already disabled. Records `reason` and wakes the callers
-    /// of queued jobs. Leaks the slots of those jobs, and the free slots.
+    /// Disables the device and records `reason`, unless the device is already disabled. Wakes the
+    /// callers that are waiting for queued jobs. Leaks the slots of those jobs, and also the free
+    /// slots.
     fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
         if state.disable_reason.is_some() {
@@ -367,8 +369,8 @@ impl<D: Device> EngineThread<D> {
             .into_iter()
             .map(|QueuedJob { job, reply_tx }| (job, reply_tx))
             .unzip();
-        // Store the batch before launching it: if the launch fails halfway, the device may still be
-        // using the batch's memory.
+        // Store the batch before launching it. If the launch fails halfway, the device may still be
+        // using the batch's memory, so that memory must not be freed.
         let batch = self.lanes[lane_index].insert(RunningBatch {
             jobs,
             reply_senders,

@@ -1,10 +1,12 @@
 //! Folds a shard of any length into a 64-byte fingerprint, so that the GPU's erasure coding output
 //! can be verified cheaply.
 //!
-//! The shard is split into 64-byte *lines*, and the fingerprint (the *folded line*) is a weighted
-//! sum of them in GF(2^8). The erasure code computes every parity byte as the same linear
-//! combination of the data bytes at that offset. Folding and encoding therefore commute: the parity
-//! of the folded data equals the folded parity.
+//! The shard is split into 64-byte *lines*. The fingerprint is a weighted sum of those lines in
+//! GF(2^8), and is called the *folded line*.
+//!
+//! Each parity byte is a linear combination of the data bytes at the same offset, and the
+//! coefficients are the same at every offset. Folding and encoding therefore commute: the parity of
+//! the folded data equals the folded parity.
 //!
 //! A single wrong byte is always detected. Several wrong bytes go undetected only if they are at
 //! the same offset within their lines and their errors cancel out.
@@ -12,9 +14,10 @@
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// Number of consecutive lines (a *group*) that have the same weight in the sum. Before each group,
-/// the running sum is multiplied by two in GF(2^8). The group's lines are then XORed into it. The
-/// number of lines is odd, so that an identical error in every line of a group does not cancel out.
+/// Number of lines in a *group*. A group is a run of consecutive lines that have the same weight in
+/// the sum. Before each group, the running sum is multiplied by two in GF(2^8). The group's lines
+/// are then XORed into it. The number of lines is odd, so that an identical error in every line of
+/// a group does not cancel out.
 ///
 /// Two equal errors at the same offset in two lines of one group go undetected. Doubling the sum
 /// after every line would detect them. However, folding would then be more than twice as expensive,
@@ -23,8 +26,8 @@ const LINES_PER_GROUP: usize = 15;
 
 pub(crate) type FoldedLine = [u8; SHARD_ALIGN_BYTES];
 
-/// Folds a shard, whose length must be a multiple of the line size. Optionally computes its block
-/// CRCs too, while the data is in cache.
+/// Folds a shard, whose length must be a multiple of 64 bytes. If `checksums` is given, it receives
+/// the shard's block CRCs, which are computed while the data is in cache.
 pub(crate) fn fold_shard(shard: &[u8], mut checksums: Option<&mut BlockSums>) -> FoldedLine {
     let mut folded_line = [0; SHARD_ALIGN_BYTES];
     if let Some(checksums) = &mut checksums {
@@ -47,8 +50,8 @@ pub(crate) fn fold_shard(shard: &[u8], mut checksums: Option<&mut BlockSums>) ->
     folded_line
 }
 
-/// Multiplies by two in the code's field, GF(2^8) over 0x11d. Branch-free, so that the compiler
-/// vectorises it.
+/// Multiplies by two in GF(2^8) with the polynomial 0x11d, as the erasure code does. The function
+/// has no branches, so that the compiler can vectorise it.
 fn gf_double(byte: u8) -> u8 {
     let overflow_mask = (byte.cast_signed() >> 7).cast_unsigned();
     (byte << 1) ^ (overflow_mask & 0x1d)

@@ -1,4 +1,5 @@
-//! [`Gpu`]: this machine's first CUDA device, and a codec that uses both the device and the CPU.
+//! [`Gpu`] opens this machine's first CUDA device, and provides an erasure codec that uses both the
+//! device and the CPU.
 
 use std::any::Any;
 use std::fmt;
@@ -20,11 +21,11 @@ use crate::probe::{CUDA_LIBRARIES, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, OffloadPolicy, STARTUP_TIMEOUT};
 use crate::work::StripeOperation;
 
-/// Size of the device buffer for benchmarks that time the kernels without host transfers. It is
-/// larger than any device cache.
+/// Size of the device buffer for the kernel benchmarks, which exclude transfers from and to the
+/// host. The buffer is larger than any GPU's cache.
 const BENCH_BUFFER_BYTES: usize = 512 << 20;
 
-/// Extra timeout for each GiB of host memory that is registered.
+/// Time added to the driver call's timeout for each GiB of host memory that [`Gpu::register`] pins.
 const REGISTER_TIMEOUT_PER_GIB: Duration = Duration::from_secs(1);
 
 /// No usable GPU was found.
@@ -74,10 +75,12 @@ impl Gpu {
         })
     }
 
-    /// Opens the first device that `CUDA_VISIBLE_DEVICES` leaves visible. `cpu_codec` verifies the
-    /// device's output, and is the fallback. `processor_count` is the number of codec calls that
-    /// the CPU can run concurrently at full speed. Unless `policy` is `Always`, nothing is
-    /// offloaded to the device until [`Gpu::measure`] has run.
+    /// Opens the first CUDA device, among those that the environment variable
+    /// `CUDA_VISIBLE_DEVICES` allows.
+    ///
+    /// `cpu_codec` verifies the device's output, and is the fallback. `processor_count` is the
+    /// number of codec calls that the CPU can run concurrently at full speed. Unless `policy` is
+    /// `Always`, nothing is offloaded to the device until [`Gpu::measure`] has run.
     pub fn open(
         cpu_codec: Arc<dyn Codec>,
         policy: OffloadPolicy,
@@ -117,8 +120,8 @@ impl Gpu {
         })
     }
 
-    /// Returns a codec that offloads a stripe if the device is cheaper for it than the CPU. After a
-    /// device failure, the codec uses only the CPU.
+    /// Returns a codec that runs each stripe on the device or on the CPU, whichever is cheaper.
+    /// After a device failure, the codec uses only the CPU.
     #[must_use]
     pub fn codec(&self) -> Arc<dyn Codec> {
         self.selector.clone()
@@ -143,8 +146,9 @@ impl Gpu {
         self.failure()
     }
 
-    /// Registers `bytes` bytes of host memory at address `start_address`, so that the device reads them
-    /// without a staging copy. The range must be whole pages, and `owner` must keep it mapped.
+    /// Registers (pins) `bytes` bytes of host memory at `start_address` with the driver. The device
+    /// then reads that memory directly, without a copy into a staging buffer. The range must
+    /// consist of whole pages, and `owner` must keep it mapped.
     pub fn register(
         &self,
         owner: impl Any + Send + Sync,
@@ -188,8 +192,8 @@ impl Gpu {
         self.failure().map_or(Ok(()), Err)
     }
 
-    /// Whether the codec offloads any stripes. That is the case under `OffloadPolicy::Always`, or
-    /// if the device was measured to be cheaper for some stripes.
+    /// Whether the codec offloads any stripes to the device. That is the case under
+    /// `OffloadPolicy::Always`, or if the device was measured to be cheaper for some stripes.
     #[must_use]
     pub fn is_useful(&self) -> bool {
         self.selector.is_device_useful()
@@ -202,8 +206,8 @@ impl Gpu {
         self.is_useful()
     }
 
-    /// Releases the device's memory, registrations and context on a background thread. The codec
-    /// keeps working on the CPU.
+    /// Releases the device's memory, its CUDA context and the registered host memory. A background
+    /// thread does this. The codec keeps working on the CPU.
     pub fn release(self) {
         let Self {
             selector, module, ..
@@ -262,9 +266,11 @@ impl Gpu {
         &self.module
     }
 
-    /// Runs benchmarks, each for `duration`. The kernels are measured without host transfers, and
-    /// compared with a plain copy within device memory. For shards of up to `SHARD_BYTES_MAX`,
-    /// encoding is also measured end to end, including the transfers.
+    /// Runs benchmarks for each shard size. Each benchmark lasts for `duration`.
+    ///
+    /// The kernels are measured without host transfers, and compared with a plain copy within
+    /// device memory. For shards of up to `SHARD_BYTES_MAX`, encoding is also measured end to end,
+    /// including the transfers.
     pub fn bench(
         &self,
         shard_sizes: &[usize],

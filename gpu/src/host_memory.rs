@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-/// The registered ranges. Clones share the list.
+/// The list of registered ranges. Clones share the same list.
 #[derive(Clone, Default)]
 pub(crate) struct RegisteredRanges(Arc<RwLock<Vec<RegisteredRange>>>);
 
@@ -53,7 +53,7 @@ impl RegisteredRanges {
         drop(ranges);
     }
 
-    /// Returns the slice's location, if it is entirely within a registered range.
+    /// Returns the address of `slice`, if the whole slice is within one registered range.
     pub(crate) fn find(&self, slice: &[u8]) -> Option<RegisteredSlice> {
         let address = slice.as_ptr().addr();
         let contains_slice = |range: &RegisteredRange| {

@@ -1,9 +1,9 @@
 //! Measures the time to encode or reconstruct a stripe on the CPU and on the GPU (the *device*).
-//! Benchmarks report the results. At startup, the results also decide which stripes are offloaded
-//! to the GPU.
+//! Benchmarks report the results. The codec also uses results measured at startup to decide which
+//! stripes it offloads to the GPU.
 //!
-//! CPU and GPU measurement rounds alternate, so that a change in machine load affects both alike.
-//! Each result is the median over its rounds.
+//! A round repeats one operation for a short time. CPU rounds and GPU rounds alternate, so that a
+//! change in machine load affects both alike. Each result is the median over its rounds.
 
 use std::time::{Duration, Instant};
 
@@ -35,9 +35,11 @@ pub struct BenchmarkResult {
     pub op: &'static str,
     /// Size of each shard.
     pub shard_bytes: usize,
-    /// Where the data resides: `device` (GPU memory, so only the kernel is measured), `registered`
-    /// (pinned host memory, copied by DMA) or `host` (pageable memory, copied through a staging
-    /// buffer).
+    /// Where the data resides:
+    ///
+    /// - `device`: in GPU memory, so only the kernel is measured;
+    /// - `registered`: in pinned host memory, which is copied by DMA;
+    /// - `host`: in pageable host memory, which is copied through a staging buffer.
     pub residency: &'static str,
     /// Number of threads that called the codec concurrently.
     pub callers: usize,
@@ -48,7 +50,7 @@ pub struct BenchmarkResult {
     pub of_copy_bandwidth: Option<f64>,
 }
 
-/// One stripe in ordinary or pinned memory.
+/// One stripe in pageable or pinned host memory.
 struct StripeBuffer<'a> {
     memory: &'a mut [u8],
     shard_bytes: usize,

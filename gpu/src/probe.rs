@@ -1,7 +1,8 @@
-//! Detects the CUDA driver and devices on this machine.
+//! Detects the CUDA driver, the GPUs (devices) and NVRTC, CUDA's run-time compiler, on this
+//! machine.
 //!
-//! Invariant: [`probe`] never panics, fails or hangs. If the driver or the run-time compiler is
-//! missing, the result says so. Probing creates no CUDA context on any device.
+//! Invariant: [`probe`] never panics, fails or hangs. If the driver or the compiler is missing, the
+//! result says so. Probing creates no CUDA context on any device.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::ffi::{self, DeviceInfo};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// Names of the libraries that [`probe`] tries to load, as shown in messages: first the driver,
-/// then the run-time compiler.
+/// Descriptions, for use in messages, of the libraries that [`probe`] tries to load. The first is
+/// the driver, and the second is the run-time compiler.
 pub const CUDA_LIBRARIES: [&str; 2] = [
     "libcuda.so (the NVIDIA driver)",
     "libnvrtc.so (the run-time compiler)",
@@ -26,7 +27,7 @@ pub struct Probe {
     pub driver: Result<(i32, i32), String>,
     /// Whether NVRTC, CUDA's run-time compiler, can be loaded.
     pub compiler: bool,
-    /// The devices, in the driver's order; empty without a driver.
+    /// The devices, in the driver's order. The list is empty if no driver is usable.
     pub devices: Vec<DeviceInfo>,
 }
 

@@ -1,10 +1,12 @@
-//! [`CodecSelector`]: chooses between the GPU (the *device*) and the CPU for each stripe.
+//! [`CodecSelector`] is an erasure codec that chooses between the GPU (the *device*) and the CPU
+//! for each stripe. Running a stripe on the device is called *offloading*.
 //!
 //! The choice uses costs that were measured on this machine. The costs depend on the shard size,
-//! and on whether the stripe's memory is registered with the CUDA driver. If some cores are idle,
-//! the selector picks the option with the lower latency. If all cores are already encoding, it
-//! picks the option that uses less CPU time. Offloading also takes CPU time, because the CPU still
-//! does the copies and checksums.
+//! and on whether the stripe's memory is registered (pinned) with the CUDA driver.
+//!
+//! If some cores are idle, the selector picks the option with the lower latency. If all cores are
+//! already encoding, it picks the option that uses less CPU time. Offloading also takes CPU time,
+//! because the CPU still does the copies and checksums.
 //!
 //! Invariant: no stripe is offloaded before the device has been measured, unless the policy is
 //! [`OffloadPolicy::Always`].
@@ -52,7 +54,8 @@ pub struct StripeCost {
     pub operation: Operation,
     /// Size of each shard.
     pub shard_bytes: usize,
-    /// Whether the data is in registered memory, which the device reads without a staging copy.
+    /// Whether the data is in registered memory. The device reads such memory directly, without a
+    /// copy into a staging buffer.
     pub in_place: bool,
     /// Latency on the CPU, which equals the CPU time used.
     pub cpu: Duration,
@@ -67,10 +70,11 @@ pub struct StripeCost {
 pub struct Costs(pub Vec<StripeCost>);
 
 impl Costs {
-    /// Whether the device is cheaper than the CPU for a stripe with these properties. Uses the
-    /// costs of the largest measured shard size that does not exceed `shard_bytes`, and returns
-    /// false if there is none. Rounding down favours the CPU, because the device's advantage grows
-    /// with size.
+    /// Whether the device is cheaper than the CPU for a stripe with these properties.
+    ///
+    /// Uses the costs of the largest measured shard size that does not exceed `shard_bytes`.
+    /// Returns false if there is no such size. Rounding the size down favours the CPU, because the
+    /// device's advantage grows with the shard size.
     fn prefers_device(
         &self,
         operation: Operation,
@@ -165,7 +169,7 @@ pub(crate) struct CodecSelector<D: Device> {
     device_codec: DeviceCodec<D>,
     policy: OffloadPolicy,
     costs: RwLock<Costs>,
-    /// Number of calls currently running on the CPU.
+    /// Number of codec calls that are currently running on the CPU.
     active_cpu_calls: AtomicUsize,
     processor_count: usize,
     counters: Arc<OffloadCounters>,
@@ -220,7 +224,8 @@ impl<D: Device> CodecSelector<D> {
         }
     }
 
-    /// Runs `work` with the CPU codec on the calling thread.
+    /// Runs `work` with the CPU codec on the calling thread, and counts it in `active_cpu_calls`
+    /// meanwhile.
     fn run_on_cpu<T>(&self, work: impl FnOnce(&dyn Codec) -> T) -> T {
         self.counters
             .direct_cpu_stripes
@@ -240,9 +245,9 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// True if any stripe may be offloaded. The caller must then not encode a stripe in parts. The
-    /// costs were measured for whole stripes, so the shorter shards of a part would select the
-    /// wrong cost.
+    /// True if any stripe may be offloaded, in which case the caller must not encode a stripe in
+    /// parts. Costs are looked up by shard size, and were measured for whole stripes. A part has
+    /// shorter shards, so it would be given the cost of a smaller stripe.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.device_codec.takes_whole_stripes()
     }

@@ -51,7 +51,7 @@ impl Kernel {
 }
 
 /// What to compute for one stripe: the kernel, its source and output shards, and its coefficients.
-/// Stripes with equal `StripeOperation` share a kernel launch.
+/// Stripes with the same operation can share a kernel launch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StripeOperation {
     pub(crate) kernel: Kernel,
@@ -60,13 +60,13 @@ pub(crate) struct StripeOperation {
     /// Indices of the shards that the kernel writes. Only the first `output_count` are used.
     output_indices: [usize; PARITY_SHARDS],
     output_count: usize,
-    /// One row per output shard. A row's coefficients apply either to the ten sources (matrix
-    /// product) or to the four syndromes (syndrome decoding).
+    /// One row per output shard. For a matrix product, a row has one coefficient per source shard.
+    /// For syndrome decoding, it has one coefficient per syndrome, in its first four entries.
     coefficients: [[u8; DATA_SHARDS]; PARITY_SHARDS],
 }
 
 impl StripeOperation {
-    /// Returns the work that computes parity from data.
+    /// Returns the operation that computes parity from data.
     pub(crate) fn encode() -> Self {
         Self {
             kernel: Kernel::Encode,
@@ -77,8 +77,8 @@ impl StripeOperation {
         }
     }
 
-    /// Returns the work that reconstructs the shards in `requested_indices`. At least ten shards
-    /// must be present. Returns `None` if no shards or more than four are requested.
+    /// Returns the operation that reconstructs the shards in `requested_indices`. At least ten
+    /// shards must be present. Returns `None` if no shards or more than four are requested.
     pub(crate) fn rebuild(
         is_present: [bool; TOTAL_SHARDS],
         requested_indices: &[usize],
@@ -116,8 +116,8 @@ impl StripeOperation {
     }
 
     /// Builds the kernel's second parameter, which is the struct `Product` or `Syndrome` of
-    /// `kernel/code.cu`. Both structs consist only of 32-bit words, so they have no padding. Empty
-    /// for `Kernel::Encode`, which has no second parameter.
+    /// `kernel/code.cu`. Both structs consist only of 32-bit words, so they have no padding.
+    /// Returns an empty vector for `Kernel::Encode`, which has no second parameter.
     pub(crate) fn coefficient_words(&self) -> Vec<u32> {
         let coefficients_per_row = match self.kernel {
             Kernel::Encode => return Vec::new(),
@@ -169,7 +169,8 @@ pub(crate) struct Stripe {
 }
 
 impl Stripe {
-    /// Places the sources of `work`, then its outputs, consecutively from `start_address`.
+    /// Lays out consecutive shards from `base_address`: first the sources of `work`, then its
+    /// outputs.
     pub(crate) fn for_work(base_address: u64, shard_bytes: usize, work: &StripeOperation) -> Self {
         let mut shard_addresses = [0; TOTAL_SHARDS];
         for (position, shard_index) in work.sources.iter().chain(work.output_indices()).enumerate()
@@ -205,7 +206,7 @@ pub(crate) struct Batch([Stripe; STRIPES_PER_LAUNCH_MAX]);
 
 #[cfg(test)]
 impl Batch {
-    /// Returns the in-memory representation.
+    /// Returns the bytes that the kernel receives as this parameter.
     pub(crate) fn bytes(&self) -> Vec<u8> {
         let words = self.0.iter().flat_map(|stripe| {
             stripe
@@ -249,7 +250,7 @@ pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = Ke
 mod tests {
     use super::*;
 
-    /// The driver accepts at most 4 KiB of parameters.
+    /// The CUDA driver accepts at most 4 KiB of parameters per kernel launch.
     #[test]
     fn parameters_fit_the_launch_limit() {
         let is_present = std::array::from_fn(|shard| shard >= 4);

@@ -1,5 +1,7 @@
-//! Schedules the deletion of a keyring key after a waiting period. The period is measured in
-//! cluster time, a clock that the metadata service keeps. This machine's clock is not used.
+//! Schedules the deletion of an encryption key from the cluster's keyring, after a waiting period.
+//!
+//! The period is measured in cluster time, a clock that the metadata service keeps. This machine's
+//! clock is not used.
 
 use crate::KeyError;
 use crate::keyring::{DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring};
@@ -15,9 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Disables a key immediately, and schedules its deletion after `waiting_period`.
 ///
-/// Cluster time advances only while something depends on it, so it may be arbitrarily stale. A
-/// waiting period that starts from a stale time could end too early. This function therefore takes
-/// three steps:
+/// The metadata service advances cluster time only on demand, for example while a key is pending
+/// deletion. Cluster time may therefore be arbitrarily stale, and a waiting period that starts from
+/// it could end too early. To avoid that, this function takes three steps:
 ///
 /// 1. Mark the key as pending deletion, without a deletion time. This makes cluster time advance.
 /// 2. Wait until cluster time has advanced.

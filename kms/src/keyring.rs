@@ -1,8 +1,12 @@
-//! The cluster's keyring. Each key is a JSON document, stored alongside the IAM documents in the
-//! cluster configuration. The key material is sealed (encrypted) with a master key.
+//! The keyring holds the encryption keys that the cluster manages itself. These keys wrap (encrypt)
+//! the data keys of objects. Their own key material is sealed (encrypted) with a master key, which
+//! operators supply.
 //!
-//! This module only computes document changes; [`super::store`] commits them. Later releases may
-//! add fields to the documents. A field that an older document lacks takes its default value.
+//! Each key is a JSON document, stored alongside the IAM documents in the cluster configuration.
+//! Later releases may add fields to the documents. A field that an older document lacks takes its
+//! default value.
+//!
+//! This module only computes changes to the documents. [`super::store`] commits them.
 
 use crate::KeyError;
 use crate::master::{MasterKey, MasterKeys};
@@ -49,9 +53,11 @@ pub struct KeyringKey {
     /// Creation time, in Unix seconds.
     pub created_s: u64,
     pub state: KeyState,
-    /// Scheduled deletion time, in Unix seconds. The JSON must omit this field when it is unset.
-    /// The metadata service searches the key documents for the field's name, and advances cluster
-    /// time (its own clock) while any document contains it.
+    /// Scheduled deletion time, in Unix seconds.
+    ///
+    /// The deletion is timed by the metadata service's clock (cluster time). The service keeps that
+    /// clock running while any key document contains this field's name. The JSON must therefore
+    /// omit the field when it is unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
     /// If set, a requester may use the key with SSE-KMS only if a policy allows that use.
@@ -69,9 +75,8 @@ pub struct KeyVersion {
     pub id: u32,
     /// Creation time, in Unix seconds.
     pub created_s: u64,
-    /// Name of the master key that seals this version.
+    /// Identifies the master key that seals this version.
     pub master: String,
-    /// The sealed key material, in hex.
     pub sealed: String,
 }
 
@@ -165,10 +170,11 @@ impl Keyring {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// Returns the master key that seals new key material. This is the master key of the newest key
-    /// version in the keyring. If the keyring is empty, it is the first configured master key. A
-    /// newly added master key is not used until the keyring is resealed, because some gateways may
-    /// not have it yet.
+    /// Returns the master key with which to seal new key material. This is the one that sealed the
+    /// newest key version, or the first configured master key if the keyring is empty.
+    ///
+    /// A newly configured master key is thus not used until the keyring is resealed with it. Until
+    /// then, some gateways may not have it.
     fn master_key_for_sealing<'a>(
         &self,
         master_keys: &'a MasterKeys,
@@ -213,7 +219,7 @@ impl Keyring {
     }
 
     /// Returns the changes that add a new version to a key. The new version will wrap all new data
-    /// keys; older versions can still unwrap existing ones.
+    /// keys. Older versions can still unwrap existing data keys.
     pub fn changes_to_rotate_key(
         &self,
         master_keys: &MasterKeys,
@@ -233,8 +239,8 @@ impl Keyring {
         new_master_key: &MasterKey,
     ) -> Result<DocumentChanges, KeyError> {
         if let Some(id) = self.unparsable_ids().next() {
-            // Resealing would skip the unparsable key, so fail instead. `find` always fails for
-            // such a key, and supplies the error.
+            // An unparsable key cannot be resealed, so fail rather than skip it. `find` returns the
+            // error for such a key.
             return self.find(id).map(|_| Vec::new());
         }
         let mut changes = Vec::new();
@@ -375,7 +381,7 @@ impl KeyringKey {
         Ok(())
     }
 
-    /// Unseals the newest version, and returns its id and wrapping key.
+    /// Unseals the newest version. Returns its id, and its key material as a `WrappingKey`.
     pub(super) fn unseal_newest(
         &self,
         master_keys: &MasterKeys,
@@ -387,7 +393,6 @@ impl KeyringKey {
         ))
     }
 
-    /// Unseals the version with this id.
     pub(super) fn unseal_version(
         &self,
         version_id: u32,

@@ -1,9 +1,12 @@
-//! Key management. Generates and wraps an object's data key when the object is stored, and unwraps
-//! the data key when the object is read.
+//! Key management. Each object is encrypted with its own data key. This crate generates and wraps
+//! (encrypts) that key when the object is stored, and unwraps it when the object is read.
 //!
-//! Start with [`KeyManager`]. The cluster's own keys form a [`keyring`], which is stored with the
-//! IAM documents. The keyring is sealed (encrypted) with [`master`] keys that operators supply to
-//! the gateways. Keys in an external key service (Vault or AWS KMS) are used through [`service`].
+//! Start with [`KeyManager`]. It wraps a data key with one of these:
+//!
+//! - A key from the [`keyring`], which the cluster stores with its IAM documents. The keyring is
+//!   sealed (encrypted) with [`master`] keys that operators supply to the gateways.
+//! - A key from an external key [`service`] (Vault or AWS KMS).
+//! - A key that the client sends (SSE-C).
 //!
 //! A keyring key is unsealed for each use and then dropped, so its plaintext does not stay in a
 //! gateway's memory. Master keys, data keys in use, and cached keys from key services do stay in
@@ -32,8 +35,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 
-/// First byte of a stored data key that was wrapped with a keyring key. The remaining bytes are the
-/// id of the keyring key's version (a big-endian `u32`), and then the wrapped data key.
+/// First byte of a stored data key that was wrapped with a keyring key. It is followed by that
+/// keyring key's version id as a big-endian `u32`, and then by the wrapped data key.
 const KEYRING_WRAPPED_TAG: u8 = 1;
 /// First byte of a stored data key that was wrapped through an external key service.
 const SERVICE_WRAPPED_TAG: u8 = 2;
@@ -70,9 +73,10 @@ pub enum EncryptionRequest {
     SseKms {
         /// The key's id or ARN.
         key_id: Option<String>,
-        /// The JSON text that the client sent.
+        /// The SSE-KMS encryption context, as the JSON text that the client sent.
         encryption_context: Option<String>,
-        /// `BucketKeyEnabled`, as reported to clients.
+        /// Whether objects may share one key from a key service, to save requests to it. Reported
+        /// to clients as `BucketKeyEnabled`.
         is_bucket_key_enabled: bool,
     },
     /// SSE-C, with a key sent in each request.
@@ -119,11 +123,11 @@ pub enum KeyError {
          request"
     )]
     CustomerKeyNeeded,
-    /// A wrapped data key or a sealed keyring key is malformed, or the correct wrapping key fails
-    /// to authenticate it.
+    /// A stored key is malformed, or fails authentication even with the correct wrapping key. It
+    /// may be a wrapped data key or a sealed keyring key.
     #[error("the object's data key cannot be decrypted: the stored key is damaged")]
     Damaged,
-    /// The requested key operation is invalid.
+    /// The requested key operation is invalid. The string says why.
     #[error("{0}")]
     Rejected(String),
 }
@@ -177,8 +181,8 @@ impl KeyManager {
         })
     }
 
-    /// Returns the ARN of the keyring key that wraps an object's data key, if that keyring key is
-    /// restricted. A restricted key may be used only if a policy allows it.
+    /// If the object's data key is wrapped by a restricted keyring key, returns that keyring key's
+    /// ARN. A restricted key may be used only if a policy allows it.
     pub fn restricted_key_arn(&self, config: &Config, encryption: &Encryption) -> Option<String> {
         let Encryption {
             kind,
@@ -386,8 +390,8 @@ impl KeyManager {
         })
     }
 
-    /// Resolves a key name to the key's id and, for an external key, its key service. Looks in this
-    /// order:
+    /// Resolves the key name from a request. Returns the key's id, and a `ServiceKey` if a key
+    /// service holds the key. Looks in this order:
     ///
     /// 1. A key service whose configuration lists the key by name.
     /// 2. The keyring.

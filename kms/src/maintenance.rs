@@ -1,5 +1,6 @@
-//! Periodic key maintenance: evicts expired keys from the key service caches, and deletes keyring
-//! keys whose deletion waiting period has ended.
+//! Periodic maintenance of encryption keys. Evicts expired entries from the caches of keys that
+//! came from external key services. Also deletes keys from the cluster's keyring once their
+//! deletion waiting period has ended.
 
 use crate::keyring::Keyring;
 use crate::{KeyError, KeyManager, store};
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Whether this gateway's master keys can unseal the keyring.
+/// Whether this gateway's master keys can unseal (decrypt) the keyring.
 enum MasterKeyState {
     Usable,
     /// No master key is configured. `key_count` is the number of keys in the keyring.
@@ -69,8 +70,8 @@ impl KeyManager {
         })
     }
 
-    /// Returns the names and values (0 or 1) of two gauges: whether this gateway has no master key,
-    /// and whether it has the wrong one.
+    /// Returns two gauges as name-value pairs. One is 1 if this gateway has no master key. The
+    /// other is 1 if it has the wrong master key.
     pub fn master_key_metrics(&self) -> [(String, u64); 2] {
         let state = self.master_key_state();
         let is_missing = matches!(state, MasterKeyState::Missing { .. });
@@ -102,8 +103,9 @@ impl KeyManager {
     }
 
     /// Removes the keys whose deletion time has passed, and returns whether there were any.
+    ///
     /// Deletion is irreversible, and the local clock may be wrong. The deletion time is therefore
-    /// compared with cluster time, which the metadata service keeps.
+    /// compared with the metadata service's clock (cluster time).
     async fn try_remove_overdue_keys(&self) -> Result<bool, KeyError> {
         let removals_due_by = |now_s| {
             Keyring::from_config(&self.store.cached_config()).changes_to_remove_overdue_keys(now_s)

@@ -1,5 +1,5 @@
-//! Master keys, which seal (encrypt) the keyring. The cluster never stores a master key; operators
-//! supply them to each gateway.
+//! Master keys seal (encrypt) the keyring, which holds the cluster's own encryption keys. The
+//! cluster never stores a master key. Operators supply the master keys to each gateway.
 
 use std::fmt;
 use tenfour_encryption::data_key::KEY_BYTES;
@@ -7,12 +7,12 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Rotating the master key needs two keys. The higher limit leaves room for earlier master keys,
-/// which are needed to read the keyrings in old backups.
+/// Rotating the master key needs only two keys. The limit is higher so that retired master keys can
+/// stay configured, to read the keyrings in old backups.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_DERIVATION_CONTEXT: &str = "tenfour 2026 names of master keys v1";
-/// A master key's name is a prefix of the key's hash, of this length. The prefix is long enough to
-/// avoid collisions within a cluster, and too short to help an attacker guess the key.
+/// Number of bytes of a master key's hash that form its name. This is enough to avoid collisions
+/// within a cluster, and too few to help an attacker guess the key.
 const NAME_HASH_BYTES: usize = 6;
 
 /// Why master keys could not be parsed. The error never includes the input.

@@ -1,6 +1,7 @@
-//! Storage for the keyring, which consists of one JSON document per key. Updates use optimistic
-//! concurrency: a change is computed from the latest revision of the documents, and is committed
-//! only if that revision is still the latest.
+//! Storage for the keyring, which holds the cluster's encryption keys as one JSON document each.
+//!
+//! Updates use optimistic concurrency. A change is computed from the latest revision of the
+//! documents, and is committed only if that revision is still the latest.
 
 use crate::keyring::{DocumentChanges, Keyring};
 use crate::{KeyError, now_s};
@@ -26,7 +27,7 @@ pub trait KeyringStore: Send + Sync {
     /// Fetches the latest cluster configuration.
     async fn latest_config(&self) -> Result<Arc<Config>, KeyError>;
 
-    /// Returns the cluster time in Unix seconds, as agreed by a majority of the cluster's machines.
+    /// Returns the time on which a majority of the cluster's machines agree, in Unix seconds.
     /// Returns `None` if the time is not known yet.
     async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError>;
 

@@ -10,7 +10,7 @@ const OLD_MASTER_KEY: &str = "01010101010101010101010101010101010101010101010101
 const NEW_MASTER_KEY: &str = "0202020202020202020202020202020202020202020202020202020202020202";
 
 /// Creates one key manager for each string in `master_key_texts`. A string lists that manager's
-/// master keys, and may be empty. The managers share one keyring.
+/// master keys, and may be empty. The managers share one keyring, like the gateways of one cluster.
 fn managers_sharing_keyring<const N: usize>(master_key_texts: [&str; N]) -> [KeyManager; N] {
     let store = Arc::<MemoryKeyringStore>::default();
     let new_manager = |master_key_text: &str| {
@@ -297,8 +297,8 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
     );
 }
 
-/// A store that delegates to `inner`, but returns a stale cached configuration and a fixed (or
-/// unknown) cluster time.
+/// A store that delegates to `inner`, but returns a stale cached configuration. It reports
+/// `cluster_time_s` as the time of the metadata service's clock.
 struct StaleStore {
     inner: Arc<dyn KeyringStore>,
     stale_config: Arc<Config>,

@@ -86,7 +86,7 @@ fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usi
     (encoded_frames, consumed_bytes)
 }
 
-/// Fuzzes the decoder of the hello, the first message that a peer sends in the handshake.
+/// Fuzzes the decoder of the hello, which is a peer's first handshake message.
 pub fn hello(bytes: &[u8]) -> bool {
     let local_hello = Hello::new(ClusterId([9; 16]), Role::Client);
     let Ok(peer_hello) = local_hello.decode_and_check_peer(bytes) else {
@@ -105,8 +105,8 @@ pub fn hello(bytes: &[u8]) -> bool {
     true
 }
 
-/// Fuzzes the decoders of frame bodies, stored Raft log records and Raft entry payloads; the first
-/// byte selects the type.
+/// Fuzzes the decoders of frame bodies, stored Raft log records and Raft entry payloads. The first
+/// byte selects the type to decode.
 pub fn messages(bytes: &[u8]) -> bool {
     let checks: [fn(&[u8]) -> bool; 20] = [
         check_round_trip::<Envelope<IndexCommand>>,
@@ -175,7 +175,8 @@ fn check_batch(bytes: &[u8]) -> bool {
     true
 }
 
-/// Fuzzes the decoder of the durability mark, which records how far the Raft log is durable.
+/// Fuzzes the decoder of durability marks. A mark records how much of a group's Raft log is
+/// durable.
 pub fn marks(bytes: &[u8]) -> bool {
     let check_block = |block: &[u8]| {
         mark::decode_block(block).is_some_and(|marks_by_group| {
@@ -187,8 +188,8 @@ pub fn marks(bytes: &[u8]) -> bool {
     check_block(&mark::with_checksum(bytes)) | check_block(bytes)
 }
 
-/// Fuzzes `intact_prefix_bytes`, which finds where to truncate a torn journal of fjall (the storage
-/// engine). Checks that the truncation is idempotent.
+/// Fuzzes `intact_prefix_bytes`, which finds where to truncate a torn write-ahead journal of the
+/// fjall storage engine. Checks that the truncation is idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
     let intact_prefix_len = |bytes: &[u8]| {
         intact_prefix_bytes(bytes)

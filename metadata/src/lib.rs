@@ -1,9 +1,9 @@
-//! The metadata service: Raft groups (openraft), their deterministic state machine and storage, and
-//! restore from backups.
+//! The metadata service: Raft groups (built on openraft), their deterministic state machine and
+//! storage, and restore from backups.
 //!
 //! Start at [`server`], which runs a replica. `raft` drives one group, and `state` applies its
-//! commands. `table` and `store` hold the group's tables and its log. The commands, the wire format
-//! and the client are in [`tenfour_metadata_client`].
+//! commands. `table` stores the group's tables, and `store` its Raft log. The commands, the wire
+//! format and the client are in [`tenfour_metadata_client`].
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;

@@ -2,17 +2,18 @@
 //!
 //! Each rebuilt replica gets a full copy of the state. The first replica is loaded from the source
 //! and prepared for restart, and the others are copied from it. Replicas that are not rebuilt are
-//! treated as members that have lost their data, and rejoin when they start with empty directories.
+//! treated as members that have lost their data. They rejoin when they start with empty
+//! directories.
 //!
-//! Replicas are built in staging directories. When all are complete, they are installed, that is,
-//! moved into place ([`StagedRestore::install`]). A restore that was interrupted during staging
-//! starts over. One that was interrupted during installation resumes.
+//! A restore has two phases. *Staging* builds every replica in a temporary staging directory.
+//! *Installation* then moves them into place ([`StagedRestore::install`]). An interrupted staging
+//! starts over, whereas an interrupted installation resumes.
 //!
 //! Invariant: an existing replica's files are never modified, and are moved aside only after all
 //! new replicas are complete.
 //!
-//! The cluster keeps its id. The replicas get new incarnations (random ids of their databases), so
-//! that no old replica is accepted if it comes back.
+//! The cluster keeps its id. Each replica gets a new incarnation, which is the random id of its
+//! database. An old replica that comes back is therefore not accepted.
 
 mod compare;
 mod load;
@@ -39,12 +40,13 @@ use tenfour_metadata_client::backup::{BackupChain, StoredShard, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
-/// Each directory that a restore builds has a *marker file*, whose text identifies the restore.
-/// This suffix is appended to that text if the source is a surviving replica rather than a backup.
+/// Each directory that a restore builds has a *marker file*, whose text identifies the restore. The
+/// text includes this suffix if the source is a surviving replica rather than a backup.
 const FROM_REPLICA_MARKER_SUFFIX: &str = " of a replica";
-/// Error message for when neither the restored replica nor its staging directory exists. Mounting
-/// or unmounting a disk at the replica's directory can cause this. The staging directory is inside
-/// the replica's directory if that is a mount point, and next to it otherwise.
+/// Error message for when neither the restored replica nor its staging directory exists.
+///
+/// The staging directory is inside the replica's directory if that is a mount point, and next to it
+/// otherwise. Mounting or unmounting a disk there during a restore therefore changes its path.
 const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missing: a disk may have been mounted or unmounted there during the \
      restore. Nothing was installed. Run the command again";
 
@@ -107,9 +109,9 @@ impl RestoreSource<'_> {
         }
     }
 
-    /// Returns the number of metadata groups, not counting group 0. For a surviving replica, this
-    /// is the number at bootstrap. Groups created by splits are discovered in a later step, from
-    /// the replica's copy of group 0.
+    /// Returns the number of metadata groups that store objects (all but group 0). For a surviving
+    /// replica, this counts only the groups created at bootstrap. Groups created by later splits
+    /// are found afterwards, in the replica's group 0.
     fn object_metadata_group_count(&self) -> u16 {
         match self {
             Self::Backup { chain, .. } => {
@@ -125,8 +127,8 @@ pub struct RestoreInput<'a, 's> {
     pub source: RestoreSource<'s>,
     /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
     pub other_replicas: &'a BTreeMap<u64, HostPort>,
-    /// The lease, backup and disk ids that were in use when the cluster stopped. The restored
-    /// cluster must not issue them again.
+    /// The ids of writer leases, backups and disks that were in use when the cluster stopped. The
+    /// restored cluster must not issue them again.
     pub used_ids: &'a UsedIds,
     /// All shards on the data disks, ordered by stripe id. With `None`, the restored metadata is
     /// not compared with the disks.
@@ -158,7 +160,7 @@ impl StagedRestore {
         })
     }
 
-    /// Returns the destination directories whose contents must be moved away first.
+    /// Returns the destination directories whose contents must be moved aside before installation.
     pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
         let mut occupied_dirs = Vec::new();
         for ReplicaLocation { dir, .. } in self.locations_awaiting_install()? {
@@ -242,8 +244,8 @@ pub fn stage_restore(
         .iter()
         .chain(rebuilt_addresses)
         .map(|(id, address)| {
-            // Replicas that are not rebuilt get a new random incarnation too. It matches no
-            // existing database, so they count as having lost their data.
+            // Replicas that are not rebuilt get a new random incarnation too. That incarnation
+            // matches no existing database, so these replicas count as having lost their data.
             let replica = Replica {
                 address: address.to_string(),
                 incarnation: rand::random(),

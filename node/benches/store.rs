@@ -1,8 +1,11 @@
-//! Benchmarks durable appends and verified reads on one real disk: rates, flushes and CPU time.
+//! Benchmarks durable appends and verified reads on one real disk. Reports throughput, appends per
+//! flush and CPU time.
 //!
-//! Run with `cargo bench -p tenfour-node --bench store -- [DIR]` (default: the temporary
-//! directory). Every append is acknowledged after a real `fdatasync`. CPU time covers the whole
-//! process, including building and verifying headers.
+//! Run with `cargo bench -p tenfour-node --bench store -- [DIR]`. `DIR` defaults to the temporary
+//! directory.
+//!
+//! Every append is acknowledged after a real `fdatasync`. CPU time covers the whole process,
+//! including building and verifying shard headers.
 
 #![allow(clippy::unwrap_used)] // A benchmark stops at the first error.
 
@@ -181,8 +184,8 @@ fn bench_reads(
     for read_index in 0..read_count {
         let buffer = completion_receiver.recv().unwrap();
         let completion_sender = completion_sender.clone();
-        // Step through the keys by a prime that divides no `append_count`. No key then repeats, and
-        // the reads are not in write order.
+        // Step through the keys with a prime stride, so that the reads are not in write order. The
+        // stride does not divide the number of keys, so no key repeats.
         let key = keys[(read_index as usize * 7919) % keys.len()];
         store.fetch(
             FetchRange {

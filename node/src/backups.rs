@@ -1,12 +1,14 @@
-//! Deletes the shards of obsolete metadata backups. A backup, complete or not, is obsolete if it is
-//! older than the newest complete backup and is not retained.
+//! Deletes the shards of obsolete metadata backups from this node's disks.
 //!
-//! Metadata group 0 decides which backups are retained. A backup that group 0 has no record of is
-//! kept: it either started after the list of backups was fetched, or was taken before the metadata
-//! was restored or reinitialised.
+//! Metadata group 0 lists the backups, and decides which of them to retain. A backup is obsolete if
+//! it is not retained and is older than the newest complete backup. This applies to incomplete
+//! backups too.
+//!
+//! A backup that is unknown to group 0 is kept. It may have started after this node fetched the
+//! list. It may also date from before the metadata was restored or reinitialised.
 //!
 //! After a restore, the earlier backups are protected until an operator confirms the restored
-//! metadata (`tenfour admin collect resume`). Until then, only backups that started since the
+//! metadata with `tenfour admin collect resume`. Until then, only backups that started since the
 //! restore can be deleted.
 
 use crate::OpenDisks;
@@ -24,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Number of stored shards that one page of the disk scan lists.
+/// Number of shards read from a disk's shard index at a time.
 const SHARDS_PER_SCAN_PAGE: usize = 1024;
 
 /// Deletes obsolete backups in the background until dropped.
@@ -65,9 +67,9 @@ impl BackupRetention {
     }
 }
 
-/// Fetches the list of backups from metadata group 0. If the cluster's feature level is below 3,
-/// falls back to the older `Backups` query. That query suffices, because those levels have no
-/// incremental or concurrent backups.
+/// Fetches the list of backups from metadata group 0. Below cluster feature level 3, falls back to
+/// the older `Backups` query. That query suffices, because those levels have no incremental or
+/// concurrent backups.
 async fn fetch_backup_series(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
         Ok(ClusterResponse::BackupSeries(series)) => Some(series),
@@ -110,12 +112,13 @@ fn start_removals<M: RecordMemory>(
 
 /// Deletes the disk's shards of obsolete backups, and returns the number deleted.
 ///
-/// `state_mark` is the random id of the metadata service's current state. If the disk has stored
-/// the same id, any obsolete backup is deleted. Otherwise only backups numbered above
-/// `last_backup_before_restore` are deleted, or none if that is `None`.
+/// `state_mark` is a random id that changes when the metadata is restored or reinitialised. Each
+/// disk stores the id of the metadata that it trusts. If the two ids match, every obsolete backup
+/// is deleted. Otherwise only those numbered above `last_backup_before_restore` are deleted, or
+/// none if that is `None`.
 ///
-/// A reinitialised metadata service numbers its backups from 1 again. Without this check, it could
-/// make the backups of the lost metadata look obsolete.
+/// The ids are compared because a reinitialised metadata service numbers its backups from 1 again.
+/// That could make the backups of the lost metadata look obsolete.
 async fn remove_obsolete_backups<M: RecordMemory>(
     store: &Arc<DiskStore<M>>,
     series: &BackupSeries,

@@ -9,21 +9,19 @@ use tenfour_rdma::{ClusterKey, ListenEndpoint, Tunables};
 use tenfour_types::limits::{NODE_OUT_AFTER_MS, STAGING_SLOTS_PER_PEER};
 use tenfour_types::{ClusterId, DiskId, NodeId};
 
-/// Default size of a node's staging memory, the buffers through which shards are received and sent.
+/// Default size of a node's staging memory, which holds the shards that it is receiving or sending.
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
-/// Default size of the memory for direct reads, in which a node sends data straight to a client
-/// instead of through a gateway.
+/// Default size of the memory for direct reads. In a direct read, a node sends data straight to a
+/// client instead of through a gateway.
 pub const CLIENT_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum size of the memory for direct reads. The same minimum applies to
-/// `NodeConfig::client_dc_bytes`, which serves direct reads over the RDMA dynamically connected
-/// (DC) transport.
+/// Minimum for `NodeConfig::client_bytes`, and for `NodeConfig::client_dc_bytes` if that is not 0.
 pub const CLIENT_BYTES_MIN: usize = 16 << 20;
 /// Maximum number of connections to each listener for direct reads.
 pub const CLIENT_CONNECTIONS_MAX: usize = 2048;
 /// Default size of a segment, one of the files in which a disk stores its shards.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
-/// Minimum registered memory for repair: enough for one stripe with the largest shards.
+/// Minimum RDMA-registered memory for repair. It fits one stripe with shards of the maximum size.
 pub const REPAIR_BYTES_MIN: usize = 32 << 20;
 /// Default repair memory; 0 means that the size is derived from the number of disks.
 pub const REPAIR_BYTES_DEFAULT: usize = 0;
@@ -38,8 +36,8 @@ pub const REBALANCE_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
 /// Resource limits of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairConfig {
-    /// Registered memory used during repair: at least [`REPAIR_BYTES_MIN`]. The value 0 selects
-    /// [`REPAIR_BYTES_MIN`] per disk, up to a fixed limit.
+    /// Size of the RDMA-registered memory for repair. Must be 0 or at least [`REPAIR_BYTES_MIN`]. 0
+    /// means [`REPAIR_BYTES_MIN`] per disk, up to a fixed limit.
     pub memory_bytes: usize,
     /// Maximum rate at which repair reads from other nodes. 0 means no fixed limit: repair uses
     /// whatever disk and network bandwidth is spare.
@@ -88,8 +86,8 @@ pub struct GcConfig {
     /// Maximum compaction rate per disk; 0 for unlimited. Does not apply while the disk is nearly
     /// full.
     pub compaction_bytes_per_second: u64,
-    /// Pause between two passes over all stored shards. Also the interval at which the collector
-    /// checks whether another pass is needed.
+    /// Pause between two rounds, each of which scans all stored shards. While nothing changes, the
+    /// collector checks at this interval whether another round is needed.
     pub pause: Duration,
 }
 
@@ -145,17 +143,16 @@ pub struct NodeConfig {
     /// The newest known cluster map. The node applies it before serving any peer.
     /// [`crate::Node::set_cluster_map`] supplies later maps.
     pub map: Arc<ClusterMap>,
-    /// Size of the registered memory for shard transfers: three quarters for staging slots (the
-    /// buffers into which peers write shards), and the rest for reads.
+    /// Size of the registered memory for shard transfers. Three quarters are divided into staging
+    /// slots, which are the buffers into which peers write shards. The rest serves reads.
     pub staging_bytes: usize,
     /// Number of staging slots per peer. When staging memory runs short, newly connected peers get
     /// fewer, but at least one.
     pub slots_per_peer: u16,
-    /// The endpoints to which external clients connect to receive object data straight from this
-    /// node (direct reads). Empty by default.
+    /// The endpoints on which the node accepts clients for direct reads. Empty by default.
     pub client_listen: Vec<ListenEndpoint>,
     /// Size of the registered memory for direct reads. If `client_listen` has a shared-memory
-    /// (`shm`) endpoint, half of this memory is divided into a separate pool for each `shm` client.
+    /// (`shm`) endpoint, half of this memory is set aside to give each `shm` client its own pool.
     pub client_bytes: usize,
     /// Size of the registered memory for direct reads over the RDMA dynamically connected (DC)
     /// transport; 0 disables that transport.
@@ -165,8 +162,8 @@ pub struct NodeConfig {
     /// How long a known disk may be missing after startup before it is marked lost. Defaults to
     /// `NODE_OUT_AFTER_MS`, the time after which the cluster gives up on an unresponsive node.
     pub missing_disk_timeout: Duration,
-    /// How long opening a disk may go without progress before the disk is marked lost. There is no
-    /// time limit as long as opening makes progress.
+    /// A disk is marked lost if opening it makes no progress for this long. The total time to open
+    /// a disk is not limited.
     pub hung_disk_timeout: Duration,
     /// If set, the node serves only the shards of metadata backups. This allows a restore while the
     /// metadata service is down ([`crate::offline_recovery`]).
@@ -186,8 +183,10 @@ pub struct DiskConfig {
     /// Maximum total size of the disk's segments.
     pub capacity_bytes: u64,
     /// Whether an empty directory may be initialised as this disk. Set this only if the disk id has
-    /// never been used. When it is false, an empty directory is rejected, since it could be a wiped
-    /// or unmounted disk. A directory that already holds this disk id is opened either way.
+    /// never been used.
+    ///
+    /// If false, an empty directory is rejected, since it could be a wiped or unmounted disk. A
+    /// directory that already holds this disk id is opened either way.
     pub may_create: bool,
 }
 

@@ -16,8 +16,8 @@ pub(crate) enum DiskOpenState {
     Hung,
     /// Opening failed. The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
-    /// The directory holds a different disk than the configured one, from this node or from
-    /// another. The fields are the id of the disk that was found, and the error message.
+    /// The directory holds a different disk than the configured one. That disk may belong to this
+    /// node or to another. The fields are its id and the error message.
     Misplaced(DiskId, String),
 }
 

@@ -1,12 +1,18 @@
-//! Opens a node's disks independently of each other. Each disk is served as soon as it opens,
-//! without waiting for the others. The node also waits for missing disks to appear.
+//! Opens a node's disks independently of each other. Each disk is served as soon as it opens.
+//! Opening takes seconds, or many minutes if the headers in all segment files must be read.
 //!
-//! Opening takes seconds, or many minutes if all segment headers must be read. A disk that stops
-//! responding while it is being opened is marked as lost after `hung_disk_timeout`. It does not
-//! affect the other disks.
+//! A disk that does not open can be in one of these states:
 //!
-//! Invariant: a missing disk is not marked as lost for its absence until `missing_disk_timeout` has
-//! passed. This matters because the cluster never trusts a lost disk again.
+//! - *Missing*: its directory is absent or empty, perhaps because it is not mounted yet. The node
+//!   waits for it.
+//! - *Misplaced*: it was found in a directory that is configured for another disk.
+//! - *Lost*: the node has given up on it, and reported that through `on_poison`. The cluster never
+//!   trusts a lost disk again.
+//!
+//! A disk that stops responding while it is being opened is marked as lost after
+//! `hung_disk_timeout`.
+//!
+//! Invariant: a missing disk is not marked as lost until `missing_disk_timeout` has passed.
 
 use crate::StartError;
 use crate::config::{DiskConfig, NodeConfig};
@@ -31,7 +37,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// How long to keep retrying at `FAST_RETRY_INTERVAL` when another process holds a disk's lock.
-/// After a restart, the node's previous process may not have released it yet.
+/// After a restart, the node's previous process may still hold the lock.
 const FAST_RETRY_PERIOD: Duration = Duration::from_secs(5);
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry interval once `FAST_RETRY_PERIOD` has passed. A disk can stay locked for a long time, because
@@ -46,9 +52,9 @@ pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the other disks to open before a disk is marked as lost. Opening them may
 /// reveal that the supposedly lost disk is merely mounted in the wrong directory.
 const MISPLACED_DISK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of segments that are replayed into the shard index before the disk is served. If
-/// the index lacks more segments than this, they are replayed in the background while the disk is
-/// served. A crash alone never leaves that many segments unindexed.
+/// Maximum number of segment files that are scanned to update the shard index before the disk is
+/// served. If more are missing from the index, they are scanned in the background instead. A crash
+/// alone never leaves that many segments unindexed.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of the reason that a heartbeat reports for an offline disk.
 const OFFLINE_REASON_CHARS_MAX: usize = 300;
@@ -222,7 +228,7 @@ impl DiskOpener {
 
 impl OpenerState {
     /// Returns the error to report for a failed startup, or `None` if a disk is open. Picks the
-    /// error of the first configured disk that is present. If all disks are missing, picks the
+    /// error of the first configured disk that is not missing. If all disks are missing, picks the
     /// first disk's error.
     fn take_startup_error(&self) -> Option<StartError> {
         if !self.node_state.open_disks().is_empty() {
@@ -312,8 +318,8 @@ impl OpenerState {
             .send_modify(|states| drop(states.insert(disk_config.id, state)));
     }
 
-    /// Waits up to `missing_disk_timeout` for a missing disk, and returns whether it appeared. If
-    /// it did not, marks it as lost, unless it is mounted in another disk's directory.
+    /// Waits up to `missing_disk_timeout` for a missing disk, and returns whether it appeared.
+    /// Otherwise calls `mark_lost_unless_misplaced`.
     async fn wait_for_disk_or_mark_lost(&self, disk_config: &DiskConfig) -> bool {
         if timeout(
             self.missing_disk_timeout,
@@ -355,8 +361,9 @@ impl OpenerState {
     }
 
     /// Opens a disk on its own thread. There is no time limit as long as opening makes progress.
-    /// After `hung_disk_timeout` without progress, the disk is marked as lost. Such a disk is still
-    /// served if it opens later, since it may hold the last good copy of a shard.
+    ///
+    /// After `hung_disk_timeout` without progress, the disk is marked as lost. It is still served
+    /// if it opens later, since it may hold the last good copy of a shard.
     async fn open_in_thread(
         self: &Arc<Self>,
         disk_config: &DiskConfig,

@@ -1,12 +1,14 @@
-//! The storage node: shards on disk, and the shard service.
+//! The storage node. It stores shards on its disks, and serves them to gateways and to other nodes
+//! that are repairing shards.
 //!
-//! The code that handles requests is in `service`, and the code that stores shards is in [`store`].
-//! Only `disk` accesses files, only `store` knows their formats, and only `service` accepts
-//! requests from peers.
+//! The code has three layers:
 //!
-//! [`Node::start`] opens the disks, registers the memory that buffers shard transfers, and starts
-//! listening. The node then serves requests until [`Node::shutdown`]. Requests come from gateways,
-//! and from other nodes that are repairing shards. Background work is started separately:
+//! - `service` handles requests from peers.
+//! - [`store`] implements the on-disk formats.
+//! - `disk` accesses the files.
+//!
+//! [`Node::start`] opens the disks, registers the memory for shard transfers, and starts listening.
+//! The node then serves requests until [`Node::shutdown`]. Background work is started separately:
 //!
 //! - `repair` rebuilds shards ([`Node::start_repair`]).
 //! - `collect` removes garbage ([`Node::start_gc`]).
@@ -83,7 +85,7 @@ impl Node {
         }))
     }
 
-    /// Like [`Node::start`], with disks supplied by the caller.
+    /// Like [`Node::start`], but opens each disk's directory with `open_device`.
     pub async fn start_with_disks<D: Disk>(
         config: NodeConfig,
         open_device: impl Fn(&DiskConfig) -> io::Result<D> + Send + Sync + 'static,
@@ -143,9 +145,11 @@ impl Node {
         }
     }
 
-    /// Returns the disks that failed to open, with the reasons. Those that are marked as lost also
-    /// appear in [`Node::watch_poisoned_disks`]. For each of the others, the operator must either
-    /// mount the disk, or correct the configuration and restart the node.
+    /// Returns the disks that failed to open, with the reasons.
+    ///
+    /// Those that are marked as lost also appear in [`Node::watch_poisoned_disks`]. The others need
+    /// an operator, who must either mount the disk, or correct the configuration and restart the
+    /// node.
     pub fn unopened_disks(&self) -> Vec<(DiskId, String)> {
         let failed_disks = self
             .offline_disks()
@@ -201,15 +205,17 @@ impl Node {
         self.state.watch_open_disks()
     }
 
-    /// Watches the disks that were lost at startup, or later poisoned (taken out of service after a
-    /// fatal error). A missing disk counts as lost only after [`NodeConfig::missing_disk_timeout`].
+    /// Watches the disks that were marked as lost at startup, or were poisoned later. A disk is
+    /// poisoned when a fatal error takes it out of service. A missing disk is marked as lost only
+    /// after [`NodeConfig::missing_disk_timeout`].
     pub fn watch_poisoned_disks(&self) -> watch::Receiver<Vec<DiskId>> {
         self.poisoned_disks.clone()
     }
 
-    /// Applies a newer cluster map; older maps are ignored. From then on, the node does not serve
-    /// disks whose state in the map is `out`. It also rejects a request that is based on an older
-    /// map, if the map has since changed in a way that affects the request (see
+    /// Applies a newer cluster map, and ignores an older one.
+    ///
+    /// From then on, the node does not serve disks that the map marks as `out`. It also rejects
+    /// requests that were based on an older map and are affected by the change (see
     /// `service::epoch_check`).
     pub fn set_cluster_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map(map);
@@ -257,8 +263,8 @@ impl Node {
         BackupRetention::start(self.state.watch_open_disks(), metadata)
     }
 
-    /// Records the addresses of all nodes and metadata replicas on this node's disks, until the
-    /// returned handle is dropped.
+    /// Keeps a file with the addresses of all nodes and metadata replicas up to date on each of
+    /// this node's disks, until the returned handle is dropped.
     pub fn start_topology_recorder(&self, metadata: Metadata) -> TopologyFileUpdater {
         TopologyFileUpdater::start(Arc::clone(&self.state), metadata)
     }
@@ -290,8 +296,8 @@ impl Node {
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No disk can be opened. Holds the error of the first configured disk that is present. If all
-    /// disks are missing, holds the first disk's error.
+    /// No disk can be opened. Holds the error of the first configured disk that is not missing. If
+    /// all disks are missing, holds the first disk's error.
     #[error("failed to open disk {disk} in {}: {source}", dir.display())]
     Disk {
         disk: DiskId,

@@ -1,4 +1,4 @@
-//! Waits for disks that are missing at startup: after a power cut, a node may start before its
+//! Waits for disks that are missing at startup. After a power cut, a node may start before its
 //! disks are mounted.
 
 use crate::config::DiskConfig;

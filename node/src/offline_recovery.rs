@@ -1,12 +1,16 @@
 //! Reads a cluster's disks without the metadata service, mainly to recover metadata backups.
 //!
-//! A disk is read either directly from its directory, if its node is stopped, or through its node,
-//! if that node is waiting for the metadata service. Shards are read from whichever disk holds
-//! them, and up to four shards of a stripe may be missing. A "copy" is one shard as it is stored on
-//! one disk.
+//! If a disk's node is stopped, the disk is read directly from its directory. If the node is
+//! running and waiting for the metadata service, the disk is read through the node.
 //!
-//! This module writes no shards. It verifies shards by their digests, and authenticates backup
-//! chunks with the cluster key.
+//! A backup consists of encrypted *chunks*, each stored as one erasure-coded stripe. Up to four
+//! shards of a stripe may be missing. A *copy* is one shard as stored on one disk.
+//!
+//! A stripe id normally contains the lease id of the gateway that wrote the stripe. For a backup's
+//! stripe, that field holds the backup number instead.
+//!
+//! This module writes no shards. It verifies shards by their digests, and authenticates chunks with
+//! the cluster key.
 
 mod discovery;
 mod nodes;
@@ -214,9 +218,11 @@ impl RecoveryDisks {
         }
     }
 
-    /// Returns the shape (number of data shards) of a backup's stripes, which is encoded in each
-    /// chunk's stripe id. The shape cannot be inferred from the surviving shards, because a stripe
-    /// that has lost shards looks like one that was written with fewer data shards.
+    /// Returns the shape of a backup's stripes, that is, their number of data shards. The shape is
+    /// encoded in each chunk's stripe id.
+    ///
+    /// It cannot be inferred from the surviving shards. A stripe that has lost shards looks like
+    /// one that was written with fewer data shards.
     fn find_backup_shape(&self, backup_number: u64) -> Shape {
         let first_chunks = self.sources.iter().filter_map(|source| {
             iter_copies_from(&**source, chunk_stripe_id(backup_number, 0), 1).next()
@@ -247,17 +253,15 @@ impl RecoveryDisks {
         })
     }
 
-    /// Returns the ids that are in use on these disks: the disk ids, the highest backup number, and
-    /// the highest gateway lease id in any stripe id. This call blocks.
+    /// Scans these disks for the ids that are in use. Returns the disk ids, the highest backup
+    /// number, and the highest gateway lease id. This call blocks.
     pub fn used_ids(&self) -> UsedIds {
         let mut used_ids = UsedIds::default();
         for source in &self.sources {
             used_ids.disks.push(source.node_and_disk_id());
             let mut next_start_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
-            // A stripe id contains the lease id of the gateway that wrote the stripe, or the backup
-            // number for a backup's stripe. Stripes with the same lease id are adjacent in key
-            // order, and there may be millions of them. Read only the first, and then skip to the
-            // next lease id.
+            // Stripes with the same lease id or backup number are adjacent in key order, and there
+            // may be millions of them. Read only the first, and then skip the rest.
             while let Some(start_stripe) = next_start_stripe.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },

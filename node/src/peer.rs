@@ -1,11 +1,12 @@
-//! A connection for fetching shards from another node. For each request, this node creates a grant:
-//! a temporary permission to write into one local buffer. The other node then writes the shard into
-//! that buffer with an RDMA WRITE.
+//! A connection for fetching shards from another node.
+//!
+//! For each request, this node creates a *grant*, which temporarily permits the other node to write
+//! into one local buffer. That node then sends the shard with an RDMA WRITE. *Sealing* a grant
+//! revokes it and returns the buffer.
 //!
 //! Invariants:
 //!
-//! - Received data is read only after its grant is sealed (revoked, so that the other node can no
-//!   longer write).
+//! - Received data is read only after its grant is sealed.
 //! - A connection is not reused after a request on it has timed out.
 
 use bytes::Bytes;
@@ -27,7 +28,7 @@ use tokio::time::timeout;
 /// other node's first message.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for requests that the other node serves from its own disks, without contacting further
-/// nodes. On expiry, the connection is abandoned.
+/// nodes. A timeout makes this node abandon the connection.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the other node may write into the buffer that was granted for a fetch.
 const GRANT_TTL: Duration = Duration::from_secs(120);
@@ -120,9 +121,11 @@ impl Peer {
         self.pending_requests.lock().response_senders.is_some()
     }
 
-    /// Fetches a shard's whole payload into `range` of `buffer`, and returns the buffer with the
-    /// shard's checksum table. `make_request` builds the request from the request id and the remote
-    /// address of `range`.
+    /// Fetches a shard's whole payload into `range` of `buffer`. Returns the buffer and the shard's
+    /// block checksums.
+    ///
+    /// `make_request` builds the request from its id and from the RDMA address at which the other
+    /// node can write to `range`.
     pub(crate) async fn fetch(
         &self,
         buffer: Buffer,

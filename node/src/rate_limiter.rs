@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// A rate limiter without bursts: unused capacity is not saved up.
+/// A rate limiter that allows no bursts. Being idle does not earn a higher rate later.
 pub(crate) struct RateLimiter {
     units_per_second: AtomicU64,
     next_start_at: Mutex<Instant>,

@@ -1,5 +1,8 @@
-//! Pages through selected rows of the stripe table, across all metadata groups. A *selector* picks
-//! the rows that this node needs, such as those with a shard on one of its disks.
+//! Scans the stripe table page by page. The table has one row per stripe, and is partitioned across
+//! the metadata service's Raft groups (metadata groups).
+//!
+//! A *selector* picks the rows that this node needs, such as those with a shard on one of its
+//! disks.
 
 use tenfour_metadata_client::api::index::{StripePage, StripeSelector};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
@@ -7,8 +10,8 @@ use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 const ROWS_PER_PAGE: u32 = 512;
-/// If at most this many placement groups are selected, a query by selector is always preferred to a
-/// full scan. This holds even if they are most of the cluster's placement groups.
+/// A query by selector is always preferred to a full scan if it selects at most this many placement
+/// groups, even if that is most of the cluster.
 const CHEAP_QUERY_PLACEMENT_GROUPS_MAX: usize = 256;
 
 /// Failure to fetch stripe rows.
@@ -48,10 +51,11 @@ pub(crate) async fn fetch_row(
     Ok(None)
 }
 
-/// Returns whether a full scan is cheaper for the metadata service than a query by selector. To
-/// build each page, a query by selector reads secondary index entries from every selected placement
-/// group, and keeps only the lowest stripe ids. With many placement groups selected, it discards
-/// thousands of entries per page.
+/// Returns whether a full scan is cheaper for the metadata service than a query by selector.
+///
+/// For each page, a query by selector reads index entries from every selected placement group, and
+/// keeps only the lowest stripe ids. If many placement groups are selected, it discards thousands
+/// of entries per page.
 fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
     let selected_placement_group_count = selectors
         .iter()
@@ -61,17 +65,18 @@ fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize)
         && 8 * selected_placement_group_count > placement_group_count
 }
 
-/// The rows to scan when a query by selector is not possible. The result then includes rows that
+/// Which rows to scan when a query by selector is not possible. The result then includes rows that
 /// no selector matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScanFallback {
     All,
-    /// Only stripes with overrides, that is, with a shard stored outside its assigned disk.
+    /// Only stripes with placement overrides. An override records that a shard is stored on a
+    /// different disk than the cluster map assigns.
     WithOverrides,
 }
 
-/// Scans the stripe rows that match any of the selectors, one metadata group at a time and in id
-/// order within each. Each page is a separate linearizable read.
+/// Scans the stripe rows that match any of the selectors. It scans one metadata group at a time, in
+/// stripe id order. Each page is a separate linearizable read.
 pub(crate) struct StripeRowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
@@ -123,9 +128,10 @@ impl StripeRowScan {
         Ok(None)
     }
 
-    /// Returns the metadata group to scan next. If a metadata group was split during the scan, the
-    /// scan starts over when it reaches the end: it may have missed a row that moved to the new
-    /// group.
+    /// Returns the metadata group to scan next.
+    ///
+    /// If a metadata group was split during the scan, the scan may have missed a row that moved to
+    /// the new group. It then starts over when it reaches the end.
     fn next_meta_group(&mut self) -> Option<MetaGroupId> {
         if self.remaining_meta_groups.is_empty() && !self.selectors.is_empty() {
             let current_meta_groups = self.metadata.index_groups();
@@ -139,9 +145,9 @@ impl StripeRowScan {
         self.remaining_meta_groups.last().copied()
     }
 
-    /// Fetches a page through the metadata group's secondary index. Returns `None` if the cluster's
-    /// feature level has no such index, if the index is incomplete, or if too many placement groups
-    /// are selected.
+    /// Fetches a page through the metadata group's secondary index. Returns `None` if the caller
+    /// must fall back to a scan. That happens if the index is not enabled at the cluster's feature
+    /// level, if it is incomplete, or if too many placement groups are selected.
     async fn scan_by_selectors(
         &self,
         meta_group: MetaGroupId,

@@ -54,8 +54,8 @@ impl TopologyFileUpdater {
     }
 }
 
-/// Returns the topology from the metadata client's caches, or `previous_topology` if nothing has
-/// changed.
+/// Builds the topology from the metadata client's caches. Returns `previous_topology` if nothing
+/// has changed.
 fn current_topology(
     metadata: &Metadata,
     previous_topology: Option<Arc<Topology>>,
@@ -67,8 +67,8 @@ fn current_topology(
         .iter()
         .map(|(node_id, node)| (*node_id, node.endpoints.clone()))
         .collect();
-    // The client's replica list is empty just after it has connected, and while the Raft membership
-    // is still the initial one. Keep the previous list in that case.
+    // Keep the previous replica list if the client's list is empty. It is empty just after the
+    // client connects, and until the Raft membership first changes.
     let cached_replicas = metadata.watch_replicas().borrow().addresses.clone();
     let replicas = if cached_replicas.is_empty() {
         previous_topology.replicas.clone()

@@ -1,10 +1,11 @@
 //! Estimates how much can still be stored, given each node's free space.
 //!
-//! The usable capacity is less than the total free space. A stripe has one shard on each of 14
-//! nodes, so the nodes with the least free space set the limit. As nodes fill up, new stripes are
-//! spread over fewer nodes. This lowers their *tolerance*: the number of node failures that a
-//! stripe survives. Once the tolerance of new stripes would fall below [`min_node_tolerance`], PUTs
-//! are rejected even if some nodes still have space.
+//! The usable capacity is less than the total free space. Each stripe is spread evenly over up to
+//! 14 nodes, so the nodes with the least free space set the limit.
+//!
+//! A stripe's *tolerance* is the number of node failures that it survives. As nodes fill up, new
+//! stripes are spread over fewer nodes, which lowers their tolerance. Once it would fall below
+//! [`min_node_tolerance`], PUTs are rejected even if some nodes still have space.
 
 use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
@@ -20,8 +21,8 @@ pub struct FreeCapacity {
     pub bytes_at_full_tolerance: u64,
 }
 
-/// Returns the usable capacity, given the free bytes of each node. `free_bytes_per_node` must have an entry
-/// for every node, including nodes that are full.
+/// Returns the usable capacity for stripes of this `shape` (number of data shards).
+/// `free_bytes_per_node` must have an entry for every node, including nodes that are full.
 pub fn free_capacity(free_bytes_per_node: &[u64], shape: Shape) -> FreeCapacity {
     capacity_for_tolerances(
         free_bytes_per_node,
@@ -31,9 +32,11 @@ pub fn free_capacity(free_bytes_per_node: &[u64], shape: Shape) -> FreeCapacity 
     )
 }
 
-/// Like `full_shape_capacity`, but takes the free bytes of each disk, grouped by node. In small clusters
-/// a few full disks can stop writes although every node has free space, because stripes must also
-/// meet the [minimum disk failure tolerance](Tolerance::required_when_full).
+/// Like [`free_capacity`], but takes the free bytes of each disk, grouped by node.
+///
+/// Stripes must also survive a [minimum number of disk failures](Tolerance::required_when_full). In
+/// a small cluster, a few full disks can therefore stop writes even though every node has free
+/// space.
 pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> FreeCapacity {
     let node_free_bytes =
         |disk_free_bytes: &Vec<u64>| disk_free_bytes.iter().copied().fold(0, u64::saturating_add);
@@ -58,9 +61,9 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
         max_tolerance.disks,
         min_tolerance.disks,
     );
-    // The node estimate ignores how many shards of a stripe one disk may hold. The disk estimate
-    // ignores how many one node may hold. Check both limits together, since the disks with free
-    // space may all be in one node.
+    // The node estimate ignores the limit on a stripe's shards per disk. The disk estimate ignores
+    // the limit per node. Check both limits together, since the disks with free space may all be in
+    // one node.
     let stripes_fit = |bytes_per_shard: u64| {
         let bytes_for_shards =
             |shard_count: usize| bytes_per_shard.saturating_mul(shard_count as u64);
@@ -111,9 +114,9 @@ fn capacity_for_tolerances(
         if tolerance_with_even_spread(remaining_free_bytes.len(), shape) >= max_tolerance {
             capacity.bytes_at_full_tolerance = capacity.shard_bytes;
         }
-        // Drop the failure domains that are now full; they sort last. If there were more domains
-        // than a stripe has shards, filling continued until at most `total_shards - 1` had space.
-        // Otherwise it stopped when the first domain became full.
+        // Drop the failure domains that are now full, which are at the end of the list. If there
+        // were more domains than shards per stripe, fewer domains than shards have space left.
+        // Otherwise only one domain is known to be full.
         remaining_free_bytes
             .truncate((remaining_free_bytes.len() - 1).min(shape.total_shards() - 1));
     }
@@ -129,11 +132,12 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
     )
 }
 
-/// Simulates writing as many evenly spread stripes as fit, and returns the bytes used. Each stripe
-/// spans all nodes. If there are more nodes than shards, it uses one node per shard instead.
+/// Simulates writing as many evenly spread stripes as fit, and returns the bytes used. A stripe
+/// spans all nodes, unless there are more nodes than shards. In that case each shard goes to a
+/// different node.
 ///
-/// `remaining_free_bytes` holds each node's free bytes, and is reduced by the bytes used. It must be sorted in
-/// descending order, and is sorted again on return.
+/// `remaining_free_bytes` holds each node's free bytes, in descending order. This function
+/// subtracts the bytes used, and sorts the slice again.
 fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
     let (base_shards, nodes_with_extra) = shards_per_node(remaining_free_bytes.len(), shape);
     let (max_free_bytes, min_free_bytes) = (
@@ -145,7 +149,7 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
     // Every node stores `base_shards` shards of each stripe, and may store one extra. Treat all the
     // stripes as one large stripe whose shards have `bytes_per_shard` bytes. This closure returns
-    // the bytes that a node can store as extra shards while it keeps `water_level` bytes free.
+    // how many bytes of extra shards a node can store while it keeps `reserved_bytes` free.
     let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, reserved_bytes: u64| {
         u128::from(
             free_bytes
@@ -181,8 +185,8 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
     bytes_per_shard.saturating_mul(shape.total_shards() as u64)
 }
 
-/// Binary search for the highest number up to `max` that satisfies a monotonic predicate, which
-/// must hold for 0.
+/// Returns the highest number up to `max` that satisfies `predicate`, by binary search. `predicate`
+/// must hold for 0 and be monotonic.
 fn max_satisfying(max: u64, predicate: impl Fn(u64) -> bool) -> u64 {
     let (mut low, mut high) = (0, max);
     while low < high {
@@ -253,8 +257,8 @@ mod tests {
             full_shape_capacity(&free_per_node(13, 3)).bytes_at_full_tolerance,
             13 * 640 / 11 * 14
         );
-        // Three nodes already tolerate no node failure, so the minimum tolerance does not stop
-        // writes.
+        // With three nodes, stripes survive no node failure to begin with. The minimum tolerance
+        // therefore never stops writes.
         assert_eq!(full_shape_capacity(&[100; 3]).shard_bytes, 21 * 14);
         assert_eq!(
             (

@@ -1,5 +1,5 @@
-//! A gateway's placement choices for one stripe: its placement group (an ordered list of 14 disks,
-//! one per shard), and substitutes for unavailable disks.
+//! Chooses where a gateway writes a stripe. First picks a placement group, which is an ordered list
+//! of 14 disks, one per shard. Then picks substitutes for any of those disks that are unavailable.
 //!
 //! Nothing here blocks or does I/O. The cluster map determines which disks are usable, and the
 //! caller excludes disks that have just failed.
@@ -45,9 +45,10 @@ impl ClusterMap {
         best_sample.map(|(_, group_id)| group_id)
     }
 
-    /// Returns the shards of a stripe on `disks` that exceed their node's even share. Moving those
-    /// shards elsewhere spreads the stripe as evenly as possible over the nodes with free space.
-    /// Such shards exist after nodes were added, until the placement groups have been rebalanced.
+    /// Given a stripe on `disks`, returns the shards by which a node exceeds its even share. Moving
+    /// those shards elsewhere spreads the stripe as evenly as possible over the nodes with free
+    /// space. A stripe has such shards if nodes were added and its placement group has not been
+    /// rebalanced yet.
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -95,8 +96,8 @@ impl ClusterMap {
     /// `free_fraction` (a relative measure of free space). A disk whose `free_fraction` is 0 is
     /// never chosen.
     ///
-    /// `other_disks` hold the stripe's other shards. The caller may add disks on which a write had
-    /// an unknown outcome, so that their nodes are avoided too.
+    /// `other_disks` are the disks that hold the stripe's other shards. The caller may also include
+    /// disks on which a write may or may not have succeeded, so that their nodes are avoided too.
     pub fn choose_substitutes(
         &self,
         other_disks: &[DiskId],

@@ -4,8 +4,8 @@ use tenfour_types::Level;
 use tenfour_types::level::MANY_PLACEMENT_GROUPS_LEVEL;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Minimum number of slots per disk, so that a disk's share of the data can be adjusted in steps of
-/// one percent. A slot is one of the 14 shard positions of a placement group.
+/// A placement group has 14 slots, each of which assigns one shard to a disk. Every disk should get
+/// at least this many slots, so that its share of the data can be adjusted in steps of one percent.
 const SLOTS_PER_DISK_MIN: usize = 100;
 const GROUPS_MIN: usize = 64;
 const DEFAULT_GROUPS_MAX: usize = 8192;
@@ -18,15 +18,15 @@ const EXTENDED_GROUPS_MAX: usize = 131_072;
 /// keeps in memory.
 const EXTENDED_GROUPS_STEP: usize = 1024;
 
-/// Returns the default number of placement groups for a new cluster: a power of two from 64 to
-/// 8,192, with at least 100 slots per disk where that range allows.
+/// Returns the default number of placement groups for a new cluster. The result is a power of two
+/// from 64 to 8,192. Within that range, it gives each disk at least 100 slots.
 pub fn default_group_count(disk_count: usize) -> usize {
     recommended_group_count(disk_count, Level::FIRST).min(DEFAULT_GROUPS_MAX)
 }
 
-/// Like `default_group_count`, but allows up to [`group_count_max`] groups. Callers must send the
-/// result to the metadata service as an explicit group count. `default_group_count` itself cannot
-/// change, because metadata replicas of all releases must compute the same default.
+/// Like `default_group_count`, but allows up to [`group_count_max`] groups. Callers must pass the
+/// result to the metadata service explicitly. The default itself cannot be raised, because metadata
+/// replicas of all releases must compute the same value.
 ///
 /// The count grows with the cluster to keep rebuilds fast. Each slot of a lost disk is rebuilt on
 /// one other disk, so fewer slots per disk mean less parallelism.

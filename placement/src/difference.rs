@@ -1,9 +1,10 @@
 //! Deltas between cluster maps. A delta is usually tiny compared with a map of thousands of disks.
 //!
-//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error. The
-//! epoch alone does not identify the earlier (base) map: after a metadata restore, two different
-//! maps can have the same epoch. A delta therefore includes a checksum of the later map, which
-//! fails if the delta was applied to the wrong base.
+//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error.
+//!
+//! The epoch alone does not identify the earlier (base) map, because two different maps can have
+//! the same epoch after a metadata restore. A delta therefore includes a checksum of the later map.
+//! Applying the delta to the wrong base causes a checksum mismatch.
 
 use crate::hash_numbers;
 use crate::map::{ClusterMap, Disk, Node, PlacementGroup, Slot};

@@ -1,9 +1,11 @@
 //! Serialization of the cluster map. The map is embedded in stored metadata and in responses, so
 //! the encoding must stay compatible with every feature level.
 //!
-//! The short encoding of feature levels 1 to 3 has four values: the epoch, the nodes, the disks and
-//! the placement groups. If `target_node_tolerance` is not 0, the extended encoding is used:
-//! [`EXTENDED_FORMAT_MARKER`] and `target_node_tolerance`, followed by those four values.
+//! The *short encoding*, from feature levels 1 to 3, has four values: the epoch, the nodes, the
+//! disks and the placement groups.
+//!
+//! The *extended encoding* is used if `target_node_tolerance` is not 0. It puts
+//! [`EXTENDED_FORMAT_MARKER`] and `target_node_tolerance` in front of those four values.
 
 use crate::map::ClusterMap;
 use serde::de::{Error, SeqAccess, Visitor};
@@ -11,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use tenfour_types::Epoch;
 
-/// Marks the extended encoding, in the position where the short encoding has the epoch. No cluster
+/// The first value of the extended encoding, where the short encoding has the epoch. No cluster
 /// reaches this epoch. The value is stored on disk, so it must not change.
 const EXTENDED_FORMAT_MARKER: Epoch = Epoch(u64::MAX);
 /// Number of values in the extended encoding.

@@ -104,9 +104,11 @@ fn stripe_with_override(map: &ClusterMap, group_id: PlacementGroupId) -> StripeR
     }
 }
 
-/// Checks that `rebalance` assigns every slot to an eligible disk, if one exists. Also checks that
-/// `reassign_lost_slots` moves slots only to eligible disks, and that `next_moves` agrees with
-/// `rebalance`.
+/// Checks that:
+///
+/// - `rebalance` assigns every shard of a placement group to an eligible disk, if one exists;
+/// - `reassign_lost_slots` moves shards only to eligible disks;
+/// - `next_moves` agrees with `rebalance`.
 fn check_replan(map: &ClusterMap) {
     let rebalanced_groups = rebalance(&map.groups, map);
     assert_eq!(rebalanced_groups.len(), map.groups.len());

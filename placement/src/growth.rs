@@ -2,14 +2,14 @@
 //! placement group to a disk. Slots move a few at a time, so that copying their shards never floods
 //! the cluster.
 //!
-//! The slots of lost disks are reassigned immediately ([`crate::reassign_lost_slots`]). For all other changes
-//! (new or draining disks, new weights or racks), [`rebalance`] computes the final placement, and
-//! [`next_moves`] returns the next batch of moves towards it. Once repair has copied that batch,
-//! `next_moves` is called again with the current map.
+//! Only the slots of lost disks are reassigned immediately ([`crate::reassign_lost_slots`]). New
+//! disks, draining disks, and changes of weight or rack are handled gradually. [`rebalance`]
+//! computes the final placement, and [`next_moves`] returns the next batch of moves towards it.
+//! Once repair has copied that batch, the caller runs `next_moves` again on the current map.
 //!
 //! Two kinds of change need no planning, because their destinations are already known: the
-//! replacement of a node ([`replace_node`]), and the return of a node that was marked out
-//! ([`move_slots_back_to_node`]).
+//! replacement of a node ([`replace_node`]), and the return of a node that was taken out of the
+//! cluster ([`move_slots_back_to_node`]).
 //!
 //! Invariants:
 //!
@@ -30,7 +30,7 @@ use tenfour_types::{DiskId, NodeId};
 
 /// Lower bound on the default limit of concurrent slot moves.
 const CONCURRENT_MOVES_MIN: usize = 256;
-/// By default, at most one slot in this many may be moving at once.
+/// The default limit of concurrent moves is the total number of slots divided by this number.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
 /// `moves_beyond_limit` returns about `max_concurrent / EXTRA_MOVES_DIVISOR` moves.
 const EXTRA_MOVES_DIVISOR: usize = 8;
@@ -70,9 +70,11 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     )
 }
 
-/// Returns a few moves beyond the concurrency limit, so that rebalancing continues when moves in
-/// progress are stuck on full disks or unreadable stripes. To bound the total, a disk receives
-/// extra moves only while its number of incoming slots is below `max_concurrent / 2 / disk count`.
+/// Returns a few moves beyond the concurrency limit. They keep rebalancing going while other moves
+/// are stuck on full disks or unreadable stripes.
+///
+/// To bound the total, a disk receives extra moves only while fewer than `max_concurrent / 2 / disk
+/// count` slots are moving to it.
 pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     let mut incoming_slot_counts: BTreeMap<DiskId, usize> = BTreeMap::new();
     let moving_slots = map
@@ -197,9 +199,10 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
     groups
 }
 
-/// Returns the placement groups after a node that was marked out comes back with its shards. A slot
-/// that was moved off the node moves back, unless its shards have already been rebuilt elsewhere.
-/// It also stays if moving it back would spread its group over fewer failure domains.
+/// Returns the placement groups after a node that was marked out comes back with its shards. Slots
+/// that were moved off the node move back, with two exceptions. A slot stays if its shards have
+/// already been rebuilt elsewhere, or if moving it would spread its group over fewer failure
+/// domains.
 pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     let is_on_node = |id: &_| {

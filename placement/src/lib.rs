@@ -2,9 +2,9 @@
 //!
 //! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
 //!
-//! The *placement table* has one *row* per placement group. (The stripe table also has rows, one
-//! per stripe; the two are unrelated.) A row has 14 *slots*. Slot *i* names the disk that stores
-//! shard *i* of each of the group's stripes.
+//! The *placement table* has one *row* per placement group. A row has 14 *slots*. Slot *i* names
+//! the disk that stores shard *i* of each of the group's stripes. These rows are unrelated to
+//! `StripeRow`, which is the metadata of one stripe.
 //!
 //! This crate computes the initial rows ([`plan`]). It updates the rows when disks are lost
 //! ([`reassign_lost_slots`]), and when disks are added or removed ([`rebalance`], or step by step
@@ -22,10 +22,11 @@
 //! floating point or global random number generator. Random choices take a `seed`.
 //!
 //! **Failure domains** nest: rack > node > disk. The *widest* row is the one that spreads its 14
-//! shards most evenly over nodes, then over racks, then over disks. Nodes have priority because
-//! they fail more often. With one small and one large rack, balancing racks first would pile shards
-//! on the small rack's nodes, and one node failure could destroy more than the four shards that a
-//! stripe can afford to lose.
+//! shards most evenly over nodes, then over racks, then over disks.
+//!
+//! Nodes have priority because they fail more often. Consider one small and one large rack.
+//! Balancing racks first would pile shards on the small rack's few nodes. One node failure could
+//! then destroy more than the four shards that a stripe can afford to lose.
 
 mod capacity;
 mod choose;

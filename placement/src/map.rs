@@ -1,5 +1,8 @@
 //! The cluster map: nodes, disks and placement groups, versioned by an epoch.
 //!
+//! A placement group has 14 *slots*. Slot *i* names the disk that stores shard *i* of each of the
+//! group's stripes.
+//!
 //! The map is a plain value; the metadata service changes and distributes it. A decoded map may
 //! reference disks or nodes that it does not contain. Such disks and nodes count as unusable, and
 //! never cause a panic.
@@ -46,7 +49,7 @@ pub enum NodeState {
     /// Not responding. The node gets no requests, but its disks stay in their placement groups,
     /// since it is expected to return.
     Down,
-    /// Taken out of the cluster. Its placement group slots (see [`Slot`]) move to other nodes.
+    /// Taken out of the cluster. Its slots move to other nodes.
     Out,
 }
 
@@ -65,8 +68,8 @@ pub struct Disk {
 pub enum DiskState {
     /// In service.
     Up,
-    /// A flush failed, or the disk's directory disappeared. The disk is never written again, and
-    /// its slots move elsewhere.
+    /// The disk has failed: a flush returned an error, or its directory disappeared. It is never
+    /// written again, and its slots move elsewhere.
     Poisoned,
     /// Taken out deliberately; its slots move elsewhere.
     Out,
@@ -103,9 +106,11 @@ pub struct Slot {
     /// The disk to which shards of this index are written, and on which readers look for them
     /// first.
     pub disk: DiskId,
-    /// The disks that held this slot before it moved, most recent first, including lost disks. They
-    /// may still hold the slot's shards. A non-empty list means that the move is still in progress.
-    /// The list is cleared once repair reports that all the slot's shards are on `disk`.
+    /// The disks that held this slot before it moved, most recent first. Lost disks are included.
+    /// These disks may still hold the slot's shards.
+    ///
+    /// A non-empty list means that the move is still in progress. The list is cleared once repair
+    /// reports that all the slot's shards are on `disk`.
     pub sources: Vec<DiskId>,
 }
 
@@ -154,12 +159,12 @@ impl ClusterMap {
         self.groups.get(group_id.0 as usize)
     }
 
-    /// Returns the disks on which a shard may be found, best first. If the stripe's row records a
-    /// disk for this shard (an override), that is the only result. Otherwise the result is the
-    /// slot's current disk, followed by its previous disks.
+    /// Returns the disks on which a shard may be found, best first. If the stripe's metadata
+    /// (`row`) overrides the shard's location, that disk is the only result. Otherwise the result
+    /// is the slot's current disk, followed by its previous disks.
     ///
-    /// The disks may be unusable; poisoned disks come last. Returns no disks for a shard that a
-    /// shortened stripe omits.
+    /// Unusable disks are included, and poisoned disks come last. The result is empty for a data
+    /// shard that a shortened stripe does not store.
     pub fn shard_locations(
         &self,
         row: &StripeRow,
@@ -198,8 +203,8 @@ impl ClusterMap {
             .is_some_and(|disk| disk.state == DiskState::Poisoned)
     }
 
-    /// Returns the disk to count as holding a slot's shards when computing redundancy. While the
-    /// slot is moving, this is its most recent previous disk; otherwise it is the current disk.
+    /// Returns the disk that counts as holding a slot's shards when redundancy is computed. For a
+    /// moving slot, this is the most recent previous disk. Otherwise it is the current disk.
     ///
     /// Returns `None` unless the current disk and all previous disks are usable. All of them are
     /// needed: new shards are only on the current disk, and older shards may be on any previous

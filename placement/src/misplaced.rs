@@ -1,6 +1,8 @@
-//! Decides which misplaced shards may stay where they are, and which should move. A shard's *home
-//! disk* is the disk of its placement group slot. A shard on any other disk is *misplaced*, and its
-//! stripe's row records that disk as an *override*.
+//! Decides which misplaced shards may stay where they are, and which should move.
+//!
+//! A placement group has one *slot* per shard index, which names that shard's *home disk*. A shard
+//! on any other disk is *misplaced*. The stripe's metadata (its row) records that other disk as an
+//! *override*. A stripe's *tolerance* is the number of node losses that it survives.
 //!
 //! A misplaced shard moves back to its home disk as soon as that disk has space. Until then, many
 //! shards of one stripe may be concentrated on a few nodes, where they can be lost together.
@@ -16,8 +18,9 @@ impl ClusterMap {
     /// node losses with all its shards at home. This can happen while slots are moving to new
     /// nodes.
     ///
-    /// The shard stays only if its current disk still accepts shards. The tolerance at home must
-    /// also be lower than the tolerance that placement groups will have after rebalancing.
+    /// Two further conditions apply. The shard's current disk must still accept shards. The
+    /// stripe's tolerance at home must be lower than what placement groups will reach after
+    /// rebalancing.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         if !row
             .override_for(index)
@@ -29,8 +32,9 @@ impl ClusterMap {
             .shards()
             .filter_map(|index| self.node_of(self.home_disk_of(row, index)?));
         let home_tolerance = node_tolerance(home_nodes, row.shape());
-        // A shortened stripe may by chance tolerate more node losses than any placement group can.
-        // Without the second comparison, its shards would never return to their home disks.
+        // A stripe with fewer than 10 data shards may by chance tolerate more node losses than any
+        // placement group can. Without the second comparison, its shards would never return to
+        // their home disks.
         home_tolerance < self.redundancy(row).node_tolerance
             && home_tolerance < Some(self.attainable_node_tolerance())
     }
@@ -39,9 +43,10 @@ impl ClusterMap {
     /// losses that the stripe survives.
     ///
     /// That happens if the slot's new disk is on a node that also holds a misplaced shard. The
-    /// caller should then wait until that shard is back on its home disk. If no misplaced shard can
-    /// move back, for example because `accepts_shards` rejects its home disk, waiting would not
-    /// help, so the result is false.
+    /// caller should then wait until that shard is back on its home disk.
+    ///
+    /// Returns false if no misplaced shard can move back, because waiting would not help. One
+    /// reason may be that `accepts_shards` rejects the shard's home disk.
     pub fn move_reduces_tolerance(
         &self,
         row: &StripeRow,
@@ -135,8 +140,9 @@ impl ClusterMap {
         })
     }
 
-    /// Picks the next move. A shard on a lost disk moves first, to any disk. Otherwise a shard
-    /// moves from the node with the most shards of this stripe to a node with at least two fewer.
+    /// Picks the next shard to move, and its destination. Shards on lost disks come first, and may
+    /// go to any disk. Otherwise the shard comes from the node that holds the most shards of this
+    /// stripe. It moves only if the destination node holds at least two fewer.
     fn next_misplaced_shard_move(
         &self,
         row: &StripeRow,

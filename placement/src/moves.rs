@@ -1,4 +1,5 @@
-//! Finds the shard assignments (slots) that differ between two versions of the placement groups.
+//! Compares two versions of the placement groups. A group has one slot per shard index, which
+//! assigns that shard to a disk.
 
 use crate::map::PlacementGroup;
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex};
@@ -12,8 +13,8 @@ pub struct PlannedMove {
     pub to_disk: DiskId,
 }
 
-/// Returns the slots whose disk differs between two tables, in order. Placement groups present in
-/// only one table are ignored.
+/// Returns a move for each slot whose disk differs, ordered by group and shard index. Ignores
+/// placement groups that exist in only one of the two lists.
 pub fn diff(old_groups: &[PlacementGroup], new_groups: &[PlacementGroup]) -> Vec<PlannedMove> {
     let mut moves = Vec::new();
     for (group_index, (old_group, new_group)) in old_groups.iter().zip(new_groups).enumerate() {

@@ -5,23 +5,25 @@
 //! The same three steps compute an initial plan and a change. In an initial plan all slots are
 //! vacant. In a change, only the slots of removed disks are vacant.
 //!
-//! First, *fill*: each vacant slot gets the least crowded disk, which is the disk whose node and
-//! rack hold the fewest of the row's slots. Ties go to the least loaded disk (fewest slots per unit
-//! of weight), then to the disk with the lowest pseudo-random *draw*.
+//! First, *fill*: each vacant slot gets the least crowded disk. That is the disk whose node and
+//! rack hold the fewest of the row's slots. Ties go to the least loaded disk, which has the fewest
+//! slots per unit of weight. Remaining ties go to the disk with the lowest *draw*, a hash of
+//! placement group and disk.
 //!
-//! Second, *widen*: if a row can now be spread more evenly over the failure domains (made *wider*),
-//! slots move until the row is as wide as possible.
+//! Second, *widen*: a row is *wider* the more evenly it is spread over nodes, racks and disks.
+//! Slots move until each row is as wide as possible.
 //!
 //! Third, *balance*: slots move from more loaded to less loaded disks without narrowing any row. If
 //! no single move is possible, a short chain of moves through other disks is used.
 //!
-//! Stripes with fewer than 10 data shards (*shortened* stripes) use only some slots of a row. For
-//! them, a fourth step, *arrange*, swaps disks within each row, so that the slots in use get the
+//! Stripes with fewer than 10 data shards (*shortened* stripes) use only some slots of a row. They
+//! need a fourth step, *arrange*. It swaps disks within each row, so that the slots in use get the
 //! most widely spread disks.
 //!
-//! The draw is a hash of group and disk, as in rendezvous hashing. Each disk therefore shares rows
-//! with many other disks, and rebuilding it reads from all of them. A row's width takes priority
-//! over balancing the load. Movement is minimal: a slot keeps its shard index, and keeps its disk
+//! Draws work like rendezvous hashing. They make each disk share rows with many other disks, so
+//! rebuilding a disk reads from all of those.
+//!
+//! A row's width takes priority over balancing the load. Movement is minimal: a slot keeps its disk
 //! unless one of these steps needs to change it.
 
 use crate::hash_numbers;
@@ -36,8 +38,8 @@ use tenfour_types::{DiskId, Shape, ShardIndex};
 /// Once a slot has this many previous disks ([`Slot::sources`]), it no longer moves just to improve
 /// balance.
 const MOVABLE_SLOT_SOURCES_MAX: usize = 4;
-/// Loads within 1/16 of each other count as balanced. Exact balance could take nearly 50% more
-/// moves in clusters where unequal racks restrict which disks can exchange slots.
+/// Loads within 1/16 of each other count as balanced. Racks of unequal size restrict which disks
+/// can exchange slots, and exact balance could then take nearly 50% more moves.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
 /// Maximum length of a chain of slot moves that takes load off one disk.
 const MOVE_CHAIN_LENGTH_MAX: usize = 3;
@@ -77,10 +79,9 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
 /// Returns the placement groups after disks were added, removed or reweighted. The result is as
 /// widely spread and as balanced as a new plan, with close to minimal movement.
 ///
-/// The number of moved slots is at most 1.3 times the slot count of the added or removed disk or
-/// node. It is about 1.5 times that count if racks of unequal size force other disks' shares to
-/// change too. A moved slot records its previous disks, which may still hold its shards
-/// ([`Slot::sources`]).
+/// If the added or removed disk or node has N slots, at most 1.3 N slots move. About 1.5 N move if
+/// racks of unequal size force the shares of other disks to change too. A moved slot records its
+/// previous disks, which may still hold its shards ([`Slot::sources`]).
 ///
 /// If no disk can take slots, the groups are unchanged.
 pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
@@ -167,8 +168,9 @@ fn groups_from_table(
         .collect()
 }
 
-/// Returns the slot after a move to `disk`, with the old disk added to its sources. Lost disks stay
-/// in the sources, because an empty source list would mean that the slot is repaired.
+/// Returns the slot after a move to `disk`, with the old disk added to its previous disks
+/// ([`Slot::sources`]). Lost disks stay in that list, because an empty list would mean that repair
+/// has finished.
 pub(crate) fn slot_after_move(old_slot: &Slot, disk: DiskId, map: &ClusterMap) -> Slot {
     if old_slot.disk == disk {
         return old_slot.clone();
@@ -195,7 +197,7 @@ struct PlacementTable<'a> {
     slot_counts: Vec<u64>,
 }
 
-/// Locates a slot in the table: the row, and the position within the row.
+/// Locates a slot in the table, as (placement group index, shard index).
 type SlotPosition = (usize, usize);
 
 impl<'a> PlacementTable<'a> {
@@ -300,8 +302,9 @@ impl<'a> PlacementTable<'a> {
         }
     }
 
-    /// Returns the slot move that widens a row the most, as the slot's position and its new disk.
-    /// Ties go to slots that are already moving, then to the slot on the most loaded disk.
+    /// Returns the slot move that widens a row the most, as the slot's shard index and its new
+    /// disk. Ties go to slots that this plan already moves, then to the slot on the most loaded
+    /// disk.
     fn best_widening_move(
         &self,
         group_index: usize,
@@ -334,12 +337,12 @@ impl<'a> PlacementTable<'a> {
         Some((position, new_disk))
     }
 
-    /// Swaps disks between the slots that a shortened stripe uses and the slots that it omits, as
-    /// long as a swap spreads the stored shards more widely. The row keeps the same set of disks,
-    /// so its width and the disks' loads do not change.
+    /// Swaps disks between the slots that a shortened stripe uses and the slots that it omits.
+    /// Continues while a swap spreads the stored shards more widely. The row keeps the same set of
+    /// disks, so its width and the disks' loads do not change.
     ///
-    /// Among equally good swaps, prefers slots that this plan already moves. The used slot matters
-    /// most, because only moves of used slots copy data.
+    /// Among equally good swaps, prefers slots that this plan already moves. This matters more for
+    /// the used slot than for the omitted one, because only a used slot has data to copy.
     fn arrange_for_shortened_stripes(&mut self, group_index: usize, shape: Shape) {
         if shape == Shape::FULL {
             return;
@@ -474,8 +477,10 @@ impl<'a> PlacementTable<'a> {
 
     /// Finds the unvisited disks that could take over a slot of `from_disk` without changing the
     /// width of the slot's row. Removes each such disk from `unvisited_by_rack`, and calls `visit`
-    /// with the disk and the first suitable slot. Slots that are already moving are tried first.
-    /// `counts` must be empty on entry, and is empty on return.
+    /// with the disk and the first suitable slot. Slots that this plan already moves are tried
+    /// first.
+    ///
+    /// `counts` is scratch space. It must be empty on entry, and is empty on return.
     fn visit_move_destinations(
         &self,
         from_disk: usize,
@@ -500,9 +505,9 @@ impl<'a> PlacementTable<'a> {
                 row.iter().for_each(|&disk| counts.add_shard(disk));
                 counts.remove_shard(from_disk);
                 let crowding = counts.crowding(from_disk);
-                // As an optimization, skip racks that hold a different number of the row's shards
-                // than the rack of `from_disk`. With unequal racks, this excludes most disks for
-                // nearly every slot.
+                // As an optimization, skip racks whose count of the row's shards differs from that
+                // of the rack of `from_disk`. If racks have unequal sizes, this usually excludes
+                // most disks.
                 for (_, rack_disks) in unvisited_by_rack
                     .iter_mut()
                     .filter(|(rack, _)| counts.shards_in_rack(*rack) == crowding.1)
@@ -529,8 +534,9 @@ impl<'a> PlacementTable<'a> {
         (0..self.slot_counts.len()).any(|disk| self.improves_balance(source_disk, disk))
     }
 
-    /// Whether moving one slot from `from_disk` to `to_disk` lowers the higher of the two disks'
-    /// loads by more than the balance tolerance.
+    /// Whether moving one slot from `from_disk` to `to_disk` improves the balance. After the move,
+    /// `to_disk` must still be less loaded than `from_disk` is now, by a margin that
+    /// `BALANCE_TOLERANCE_DIVISOR` sets.
     fn improves_balance(&self, from_disk: usize, to_disk: usize) -> bool {
         let new_slot_count = self.slot_counts[to_disk] + 1;
         self.cmp_load(
@@ -582,8 +588,9 @@ impl<'a> PlacementTable<'a> {
     }
 }
 
-/// Returns how much a shard's crowding decreases if it moves from a disk with crowding `current` to
-/// one with crowding `candidate`. The three numbers are for nodes, racks and disks.
+/// Returns how much a shard's crowding decreases if the shard moves from one disk to another.
+/// Crowding counts the row's other shards on a disk's node, in its rack, and on the disk itself.
+/// The result has the same three components.
 fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (
@@ -593,8 +600,9 @@ fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     )
 }
 
-/// Returns the chain of slot moves from `source_disk` to `end_disk`. The result is empty if two moves are in
-/// the same row: each move was checked separately, so together they could narrow the row.
+/// Follows `predecessors` to build the chain of slot moves from `source_disk` to `end_disk`.
+/// Returns an empty chain if two moves are in the same row. Each move was checked on its own, so
+/// together they could narrow the row.
 fn trace_move_chain(
     source_disk: usize,
     end_disk: usize,

@@ -23,8 +23,8 @@ pub(crate) struct DiskRanking<'a> {
     disks_by_load: BTreeMap<u128, Vec<(DiskId, u32)>>,
     /// Each disk's position within its list in `disks_by_load`.
     position_in_load_list: Vec<usize>,
-    /// The best disks for the current row as (load rank, pseudo-random draw, disk index), in
-    /// ascending order.
+    /// The best disks for the current row, in ascending order. Each entry is (load rank, draw, disk
+    /// index). The least loaded disks have load rank 0.
     candidates: Vec<(u32, u64, u32)>,
 }
 

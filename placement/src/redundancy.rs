@@ -2,8 +2,8 @@
 //! more nodes may fail.
 //!
 //! The map records the state of disks, not of shards, so undetected shard damage is not counted.
-//! While a placement group moves a shard to a new disk, the shard may be on the new disk or on a
-//! previous one. The shard then counts as available only if all those disks are usable.
+//! While a shard is being moved, it may be on its new disk or on a previous one. It then counts as
+//! available only if all those disks are usable.
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;

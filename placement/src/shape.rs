@@ -18,9 +18,9 @@ pub const NODE_TOLERANCE_MAX: u8 = 2;
 const NODES_FOR_FULL_SHAPE: usize =
     TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_TOLERANCE_MAX as usize);
 
-/// Returns the shape with the most data shards that survives `target_node_tolerance` node losses in a cluster
-/// of `node_count` nodes. If the cluster is too small for that, the shape survives the loss of all
-/// but one node.
+/// Returns the shape with the most data shards that survives `target_node_tolerance` node losses in
+/// a cluster of `node_count` nodes. If the cluster has too few nodes, the target is lowered to
+/// `node_count - 1`.
 pub fn widest_shape(node_count: usize, target_node_tolerance: u8) -> Shape {
     let required_tolerance = usize::from(target_node_tolerance.min(NODE_TOLERANCE_MAX))
         .min(node_count.saturating_sub(1));
@@ -76,8 +76,9 @@ impl ClusterMap {
         tolerance_with_even_spread(working_nodes.len().min(TOTAL_SHARDS), self.shape())
     }
 
-    /// Counts the nodes that are meant to hold shards, up to `max_count`. A node that is down, or whose
-    /// disks have all failed, still counts: a temporary failure must not change the shape.
+    /// Counts the nodes that are meant to hold shards, up to `max_count`. A node still counts if it
+    /// is down or if all its disks have failed, because a temporary failure must not change the
+    /// shape.
     fn count_member_nodes(&self, max_count: usize) -> usize {
         let (mut member_nodes, mut nodes_with_failed_disk, mut nodes_with_inactive_disk) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -275,10 +276,10 @@ mod tests {
         }
     }
 
-    /// With 13 working nodes, each placement group puts two shards on one node. A 9+4 stripe can
-    /// instead have one shard per node, if some of its shards are away from their assigned (home)
-    /// disks. It then tolerates more node losses. Its shards must still return home, or repair
-    /// would never finish.
+    /// With 13 working nodes, each placement group puts two shards on one node. A 9+4 stripe could
+    /// instead have one shard per node, and so tolerate more node losses. That requires some shards
+    /// to be away from their assigned (home) disks. They must still return home, or repair would
+    /// never finish.
     #[test]
     fn misplaced_shards_return_home_while_a_node_has_no_working_disk() {
         let mut map = make_map(14, 1, 1);

@@ -2,9 +2,11 @@
 //! A placement group is also called a *row*, and its disk assignment for one shard is a *slot*.
 //!
 //! The spread is most even when the sum of the squared counts is smallest. The sums for nodes,
-//! racks and disks are compared in that order. A row is optimal if no single slot move can improve
-//! it, so only single moves need to be checked. This holds because the failure domains nest: the
-//! sums are then M-natural-convex (Murota, *Discrete Convex Analysis*, 2003).
+//! racks and disks are compared in that order.
+//!
+//! A row is optimal if no single slot move can improve it, so only single moves need to be checked.
+//! This holds because disks, nodes and racks nest, which makes the sums M-natural-convex (Murota,
+//! *Discrete Convex Analysis*, 2003).
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use std::collections::BTreeMap;
@@ -51,8 +53,9 @@ impl FailureDomains {
         })
     }
 
-    /// Like `for_eligible_disks`, but also includes draining and not yet admitted (`Held`) disks.
-    /// The slots on those disks are counted, but the disks get no new slots.
+    /// Like `for_eligible_disks`, but also includes draining disks, and new disks that are still
+    /// held back from placement (`Held`). Their existing slots are counted, but they get no new
+    /// ones.
     pub(crate) fn for_in_service_disks(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.disks.get(&id).is_some_and(|disk| {

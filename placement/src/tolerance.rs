@@ -5,9 +5,8 @@ use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, NodeId, PlacementOverride, Shape, StripeRow};
 
-/// How many nodes, and how many disks, can fail in the worst case without making a stripe
-/// unreadable. The stripe survives either that many node losses or that many disk losses, not both
-/// together.
+/// How many nodes, or how many disks, can fail in the worst case without making a stripe
+/// unreadable. The two numbers are alternatives and cannot be added.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tolerance {
     /// Number of nodes that can be lost, each with all of its disks.
@@ -22,8 +21,8 @@ impl Tolerance {
         nodes: PARITY_SHARDS,
         disks: PARITY_SHARDS,
     };
-    /// Number of nodes that is always enough for a stripe to meet the [minimum
-    /// tolerance](Self::required_when_full), even with one disk per node.
+    /// With this many nodes, a stripe always meets the [minimum
+    /// tolerance](Self::required_when_full), even if each node has only one disk.
     pub const NODES_FOR_ANY_MIN_TOLERANCE: usize =
         TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
@@ -120,8 +119,9 @@ impl ClusterMap {
         )
     }
 
-    /// Returns the lowest current tolerance of any placement group. It holds for stripes that have
-    /// at most as many data shards as `shape`, with every shard on its assigned disk.
+    /// Returns the lowest current tolerance of any placement group. The result applies to stripes
+    /// with at most as many data shards as `shape`, provided that every shard is on its assigned
+    /// disk.
     ///
     /// Returns `None` if such stripes are unreadable in some placement group, or if there are no
     /// placement groups.

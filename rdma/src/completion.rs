@@ -1,5 +1,5 @@
-//! The future that reports the result of a posted WRITE, READ or SEND. Dropping the future does not
-//! cancel the operation.
+//! [`Completion`] is the future that reports the result of an RDMA WRITE, READ or SEND that has
+//! been posted on a connection. Dropping the future does not cancel the operation.
 
 use crate::OperationError;
 use crate::domain::OpenLink;
@@ -10,16 +10,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::oneshot;
 
-/// Resolves when the peer has executed the operation: a WRITE's data is in the peer's memory, a
-/// READ's data has arrived, or a message is in the peer's receive queue. This does not imply
-/// durability.
+/// Resolves when the peer has executed the operation. A WRITE's data is then in the peer's memory,
+/// a READ's data has arrived, or a SEND's message is in the peer's receive queue. This does not
+/// imply durability.
 ///
-/// With the shared-memory (`shm`) transport, the peer wakes this process only for completions that
-/// a task awaits.
+/// With the shared-memory (`shm`) transport, the peer wakes this process for a completion only if a
+/// task is awaiting it.
 ///
-/// A caller that learns the outcome from the peer's next message may drop the completion at any
-/// time, without awaiting it. The operation's memory is then released within one second. It is
-/// released earlier if the connection handles an event, or if a task waits for pool memory.
+/// A caller need not await the completion, for example if the peer's next message reports the
+/// outcome. It may drop the completion at any time. The operation's buffers are then released
+/// within one second. They are released earlier if the connection handles another event, or if a
+/// task is waiting for memory from the buffer pool.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
     /// Tells the connection, on the first pending poll, that a task is waiting for this operation.

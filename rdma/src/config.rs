@@ -1,5 +1,8 @@
-//! Configuration of a domain (a registered memory pool and the connections that use it), and fixed
-//! limits on messages, queues and connections.
+//! Configuration of a domain, and fixed limits on messages, queues and connections.
+//!
+//! A domain is a pool of registered memory and the connections that use it. Each connection
+//! performs RDMA operations over one *provider* (transport): `verbs` for an RDMA device, `shm` for
+//! shared memory, or `tcp`.
 
 use crate::{ClusterKey, Provider};
 use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
@@ -8,45 +11,46 @@ use tenfour_types::{Scaled, WireEncryption};
 
 /// Maximum size of one SEND, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// Maximum size, in bytes, of the private (application-defined) data in a connection request or
-/// response. The RDMA connection manager imposes this limit.
+/// Maximum size, in bytes, of the application-defined data (private data) in a connection request
+/// or response. The RDMA connection manager imposes this limit.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
 /// TTL for a grant that lasts until its connection ends. A grant is a peer's permission to access
 /// local memory.
 pub const GRANT_TTL_UNLIMITED: Duration = Duration::MAX;
-/// Maximum outstanding operations per connection. At this limit, a new post waits until an
-/// operation completes.
+/// Maximum number of outstanding operations per connection. At this limit, posting another
+/// operation waits until one completes.
 pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
 /// Maximum number of received messages and immediate values that can be queued for `recv` on one
-/// connection. Beyond this, the sender gets a receiver-not-ready (RNR) error.
+/// connection. If the queue is full, the sender gets a receiver-not-ready (RNR) error.
 pub(crate) const RECEIVE_QUEUE_ENTRIES_MAX: usize = 256;
 /// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;
-/// Maximum connections per domain; more are rejected. A gateway has one connection per storage
-/// node, and briefly two while it replaces a connection.
+/// Maximum number of connections per domain. Further connections are rejected. A gateway has one
+/// connection per storage node, and briefly two while it replaces a connection.
 pub(crate) const CONNECTIONS_MAX: usize = 4096;
-/// Maximum connection requests per listener that are in their handshake or waiting for `accept`.
+/// Maximum number of incoming connections per listener that are still in their handshake or are
+/// waiting for `accept`.
 pub(crate) const PENDING_CONNECTIONS_MAX: usize = 256;
-/// Time allowed for an incoming connection to authenticate and send its request.
+/// Time allowed for a connecting peer to authenticate and send its connection request.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
 pub struct DomainConfig {
-    /// The providers (transports) to enable; must not be empty. Each connection uses the provider
-    /// named in the endpoint's address. All connections share one memory pool.
+    /// The providers to enable. The list must not be empty. Each connection uses the provider that
+    /// its endpoint's address names. All connections share one memory pool.
     pub providers: Vec<Provider>,
     /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
     /// The shared secret with which peers authenticate.
     pub cluster_key: ClusterKey,
     /// Size of the registered memory pool in bytes, rounded up to a multiple of 4 KiB. Only the
-    /// part in use becomes resident.
+    /// part that is in use occupies physical memory.
     pub pool_bytes: usize,
     /// Whether `tcp` connections are encrypted. Defaults to the process-wide setting.
     pub encryption: WireEncryption,
-    /// Whether `shm` and `verbs` connections can be encrypted too; off by default. With `encryption
-    /// = auto`, such a connection is encrypted only if the peer requests it.
+    /// Whether `shm` and `verbs` connections can be encrypted too. Off by default. If `encryption`
+    /// is `auto`, such a connection is encrypted only if the peer requests it.
     ///
     /// These connections encrypt data in place, which has two consequences:
     ///
@@ -84,22 +88,23 @@ impl DomainConfig {
     }
 }
 
-/// A domain's timeouts, busy polling and QoS settings. All durations except `spin` are multiplied
-/// by the process's [`tenfour_types::TimeScale`] when the domain is opened.
+/// A domain's timeouts, busy polling and QoS settings. When the domain is opened, all durations
+/// except `spin` are multiplied by the process-wide timeout factor, [`tenfour_types::TimeScale`].
 #[derive(Clone, Debug)]
 pub struct Tunables {
-    /// An operation fails with `RetryExceeded` if the peer has not executed it within this time
-    /// (default 10 s). The clock starts when all earlier operations on the connection have
-    /// completed. On `verbs`, this is also the interval at which an idle connection probes the
-    /// peer's device.
+    /// An operation fails with `RetryExceeded` if the peer has not executed it within this time.
+    /// Default 10 s. The clock starts when all earlier operations on the connection have completed.
+    ///
+    /// On `verbs`, this is also the interval at which an idle connection probes the peer's RDMA
+    /// device.
     pub operation_timeout: Duration,
     /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
     pub receiver_not_ready_timer: Duration,
     /// Number of retries on a full receive queue before failing with `ReceiverNotReady`. Default
     /// 20.
     pub receiver_not_ready_retries: u32,
-    /// `shm` and `verbs`: how long to busy-poll before sleeping. Defaults to the process-wide
-    /// setting, initially zero.
+    /// How long `shm` and `verbs` connections busy-poll before they sleep. Defaults to the
+    /// process-wide setting, which is initially zero.
     ///
     /// Busy polling lowers latency but uses a whole core. It pays off if this process and its peer
     /// are both busy and each has its own core. If they share a core, every exchange between them
@@ -108,16 +113,17 @@ pub struct Tunables {
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
     /// process-wide setting, initially [`TRAFFIC_CLASS_DEFAULT`].
     pub traffic_class: u8,
-    /// `verbs` on InfiniBand: the service level of queue pairs that are connected without the RDMA
-    /// connection manager. Defaults to the process-wide setting, initially 0.
+    /// The InfiniBand service level of `verbs` queue pairs that are connected without the RDMA
+    /// connection manager. Defaults to the process-wide setting, which is initially 0.
     ///
     /// S3 over RDMA uses such queue pairs, and exchanges their parameters in HTTP headers. Other
     /// connections get their service level from the subnet manager.
     pub service_level: u8,
 }
 
-/// Default traffic class: DSCP 26 with ECN. Networks configured according to vendors' RoCE guides
-/// map it to lossless priority 3. Other networks treat it as best effort.
+/// The default traffic class, DSCP 26 with ECN enabled. A network that is configured according to
+/// the vendors' RoCE guides maps it to priority 3, which is lossless. Other networks treat it as
+/// best effort.
 pub const TRAFFIC_CLASS_DEFAULT: u8 = 26 << 2 | 2;
 /// Number of InfiniBand service levels.
 pub const SERVICE_LEVEL_COUNT: u8 = 16;
@@ -166,8 +172,8 @@ pub struct ConnectOptions {
     /// Sent to the peer before it decides whether to accept. At most [`PRIVATE_DATA_BYTES_MAX`]
     /// bytes.
     pub private_data: Vec<u8>,
-    /// Timeout for establishing the connection; multiplied by the process's
-    /// [`tenfour_types::TimeScale`].
+    /// Timeout for establishing the connection. It is multiplied by the process-wide timeout
+    /// factor, [`tenfour_types::TimeScale`].
     pub timeout: Duration,
 }
 

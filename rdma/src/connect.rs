@@ -1,4 +1,6 @@
-//! Outgoing connections: choosing among a peer's endpoints, and trying each address of a host.
+//! Outgoing connections. A peer advertises one or more endpoints, each of which is a transport and
+//! an address. This module chooses among those endpoints, and tries each IP address of an
+//! endpoint's host name.
 
 use crate::config::{ConnectOptions, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -13,8 +15,8 @@ use tokio::time::timeout;
 
 impl Domain {
     /// Returns the peer's advertised endpoints that are usable from this host, in the order to try
-    /// them. Providers (transports) stay in the peer's order. Within one provider, endpoints with
-    /// the best route from this host come first.
+    /// them. The transports keep the order in which the peer listed them. Within one transport, the
+    /// endpoints with the best network route from this host come first.
     ///
     /// `start_index` rotates the order of equally good endpoints. Callers vary it to spread their
     /// connections over those endpoints.
@@ -37,7 +39,8 @@ impl Domain {
         )
     }
 
-    /// Connects, authenticates with the cluster key, and waits for the peer to accept or reject.
+    /// Connects to the peer, authenticates with the cluster's shared key, and waits for the peer to
+    /// accept or reject the connection.
     pub async fn connect(
         &self,
         peer_endpoint: &Endpoint,
@@ -89,8 +92,8 @@ impl Domain {
             Endpoint::Verbs(address) => Link::Verbs(
                 verbs::connect(local_end, self.devices()?, *address, private_data).await?,
             ),
-            // Unreachable in practice: a domain never has a provider that was not compiled in, and
-            // the caller has already resolved host names.
+            // The next two cases cannot occur. A domain never has a provider that was not compiled
+            // in, and the caller has already resolved host names.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => {
                 return Err(ConnectError::WrongProvider {

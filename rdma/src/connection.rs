@@ -1,9 +1,12 @@
-//! The public connection type: a reliable connected (RC) queue pair with async operations and owned
-//! buffers.
+//! [`Connection`] behaves like an RDMA reliable connected (RC) queue pair, with async operations
+//! and owned buffers. It runs over one of three providers (transports): `verbs` for an RDMA device,
+//! `shm` for shared memory, or `tcp`. The provider's implementation of a connection is called a
+//! `Link`.
 //!
-//! A connection belongs to a domain, which owns a pool of registered memory. A grant permits the
-//! peer to access one range of local memory until the grant's TTL expires. "Adopted" memory is
-//! externally owned memory, outside the pool.
+//! A connection belongs to a domain, which owns a pool of registered memory. *Adopted* memory is
+//! memory outside the pool that the application owns, and has made available to the domain.
+//!
+//! A *grant* permits the peer to access one range of local memory until the grant's TTL expires.
 
 use crate::completion::{Completion, CompletionNotifier};
 use crate::config::MESSAGE_BYTES_MAX;
@@ -32,8 +35,9 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long `close` waits for the peer to stop using this process's memory. On timeout, `close`
-/// returns, and the memory is released in the background once the peer is done with it.
+/// How long `close` waits for the peer to stop using this process's memory. After this time,
+/// `close` returns anyway. The memory is then released in the background, once the peer has stopped
+/// using it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One end of a reliable, ordered connection. Clones share the connection, and dropping the last
@@ -159,8 +163,8 @@ impl Connection {
         Ok(grant)
     }
 
-    /// Adds a grant to the zero-copy transfer counters. Only grants of adopted memory on `verbs`
-    /// count, because there the RDMA device accesses that memory in place.
+    /// Counts a grant as a zero-copy transfer, if it covers adopted memory on a `verbs` connection.
+    /// Only in that case does the RDMA device access the application's memory directly.
     fn count_zero_copy_grant(
         &self,
         adopted_memory: Option<&Arc<AdoptedMemory>>,
@@ -177,8 +181,10 @@ impl Connection {
     }
 
     /// Lets an `shm` peer map `export`, an immutable shared-memory buffer. Returns a token that
-    /// identifies the buffer, which the peer passes to [`Connection::map_export`]. Only the end
-    /// that accepted the connection can call this method. The peer's access cannot be revoked.
+    /// identifies the buffer. The peer passes that token to [`Connection::map_export`].
+    ///
+    /// Only the end that accepted the connection can call this method. The peer's access cannot be
+    /// revoked.
     pub async fn send_export(&self, export: &Export) -> io::Result<u64> {
         match &self.open_link.link {
             Link::Shm(link) => link.send_export(export).await,
@@ -196,8 +202,9 @@ impl Connection {
         }
     }
 
-    /// Whether `source` can be used for a WRITE without first being copied into a pool buffer. A
-    /// copy is needed in these cases:
+    /// Whether `source` can be used for a WRITE without first being copied into a pool buffer. On
+    /// `verbs`, this call also registers memory outside the pool with the RDMA device. A copy is
+    /// needed in these cases:
     ///
     /// - on `shm`, for any memory outside the pool;
     /// - on `verbs`, for memory outside the pool that the device cannot register;
@@ -221,9 +228,11 @@ impl Connection {
             || (self.queue_pair().payload_cipher().is_some() && !source.is_exclusively_owned())
     }
 
-    /// Waits for space in the send queue, and posts a one-sided WRITE of all of `source` to the
-    /// start of `destination`. With immediate data, the peer is notified through
-    /// [`Connection::recv`]. An empty WRITE needs no grant.
+    /// Waits for space in the send queue, and posts a one-sided WRITE. The WRITE copies all of
+    /// `source` to the start of `destination`, a range that the peer has granted. An empty WRITE
+    /// needs no grant.
+    ///
+    /// If `immediate` is given, the peer receives that value through [`Connection::recv`].
     pub async fn post_write(
         &self,
         source: Frozen,
@@ -242,8 +251,9 @@ impl Connection {
         .await
     }
 
-    /// Waits for space in the send queue, and posts a one-sided READ of all of `source` into the
-    /// start of `buffer`. The completion returns the buffer.
+    /// Waits for space in the send queue, and posts a one-sided READ. The READ copies all of
+    /// `source`, a range that the peer has granted, to the start of `buffer`. The completion
+    /// returns the buffer.
     pub async fn post_read(
         &self,
         buffer: Buffer,
@@ -278,8 +288,9 @@ impl Connection {
             .await
     }
 
-    /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The WRITE's data is
-    /// in the peer's memory before the peer receives the message.
+    /// Posts a WRITE followed by a SEND. The two operations share one doorbell (one notification of
+    /// the device or the peer) and one completion. The WRITE's data is in the peer's memory before
+    /// the peer receives the message.
     pub async fn post_write_then_send(
         &self,
         source: Frozen,
@@ -321,9 +332,10 @@ impl Connection {
     }
 
     /// Returns the next message or immediate value, in the order in which the peer posted them.
-    /// Anything that arrived before a connection failure is still delivered. Intended for a single
-    /// consumer: concurrent consumers would each get only some of the messages. This method is
-    /// cancel safe.
+    /// Anything that arrived before a connection failure is still delivered.
+    ///
+    /// Only one task should call this method, because concurrent callers would each get only some
+    /// of the messages. The method is cancel safe.
     pub async fn recv(&self) -> Result<Received, ConnectionError> {
         let queue_pair = self.queue_pair();
         loop {
@@ -348,7 +360,7 @@ impl Connection {
         &self.queue_pair().pool
     }
 
-    /// Returns the private data that the peer sent when it connected or accepted.
+    /// Returns the application-defined data that the peer sent when it connected or accepted.
     pub fn peer_private_data(&self) -> &[u8] {
         self.queue_pair()
             .peer_private_data
@@ -361,8 +373,10 @@ impl Connection {
     }
 
     /// Returns a value that is unique to this encrypted connection and known only to its two ends.
-    /// Including the value in an authentication proof rules out a man in the middle, even one who
-    /// has the cluster key. Returns `None` on a plaintext connection.
+    /// Returns `None` on a plaintext connection.
+    ///
+    /// An authentication proof that includes this value cannot be relayed by a man in the middle,
+    /// even one who has the cluster's shared key.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
         self.queue_pair().encryption_state.get()?.channel_binding
     }
@@ -372,8 +386,8 @@ impl Connection {
         self.channel_binding().is_some()
     }
 
-    /// Whether this end requested encryption. If it did, an unencrypted connection means that the
-    /// peer does not support encryption, or that the handshake was tampered with.
+    /// Whether this end requested encryption. If it did and the connection is unencrypted, then
+    /// either the peer does not support encryption, or the handshake was tampered with.
     pub fn requested_encryption(&self) -> bool {
         self.queue_pair()
             .encryption_state
@@ -381,9 +395,11 @@ impl Connection {
             .is_some_and(|encryption_state| encryption_state.prefers_encryption)
     }
 
-    /// Returns the file descriptor from which the peer detects that this process has exited: the
-    /// kernel closes the descriptor on exit. A forked child inherits the descriptor, so a killed
-    /// parent appears alive until the child closes its copy.
+    /// Returns the file descriptor that tells the peer that this process is alive. When the process
+    /// exits, the kernel closes the descriptor, and the peer notices.
+    ///
+    /// A forked child inherits the descriptor. A killed parent therefore appears alive until the
+    /// child closes its copy.
     pub fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.open_link.link.liveness_fd()
     }
@@ -409,13 +425,13 @@ impl Connection {
         self.queue_pair().wait_for_failure().await;
     }
 
-    /// Puts the connection in the error state, which flushes all outstanding operations and
-    /// notifies the peer. Waits briefly for the peer to stop using this process's memory. Memory
-    /// that the peer can still access stays in quarantine (it is not reused).
+    /// Puts the connection in the error state, which fails all outstanding operations and notifies
+    /// the peer. Then waits briefly for the peer to stop using this process's memory. Memory is not
+    /// reused for as long as the peer can still access it.
     pub async fn close(&self) {
         let link = &self.open_link.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
-        // On timeout, the memory stays in quarantine until the peer releases it.
+        // A timeout is harmless, because the memory is not reused until the peer releases it.
         let _ = timeout(CLOSE_TIMEOUT.scaled(), link.wait_for_shutdown()).await;
     }
 
@@ -484,8 +500,8 @@ impl Connection {
                 link.request_completion(u64::MAX);
             }
             let reservation = send_queue.reserve(queue_entry_count).await?;
-            // Hold the guard while posting, so that operations are posted in the order in which
-            // they are encrypted.
+            // Hold the cipher's lock while posting, so that operations are posted in the order in
+            // which they were encrypted.
             let mut encryption_guard = cipher.lock_for_encryption();
             let sequence_number =
                 link.post(sealed::encrypt_chain(&mut encryption_guard, chain)?.into_iter())?;
@@ -494,8 +510,9 @@ impl Connection {
         }
         let queue_entry_count = chain.queue_entry_count();
         if !send_queue.try_reserve(queue_entry_count)? {
-            // The send queue is full, and only completions free its entries. Ask for prompt
-            // completions of all posted operations (`u64::MAX`).
+            // The send queue is full, and an entry is freed only when its operation completes. Ask
+            // the provider to report completions promptly. `u64::MAX` selects all posted
+            // operations.
             link.request_completion(u64::MAX);
             let reservation = send_queue.reserve(queue_entry_count).await?;
             let sequence_number = link.post(chain)?;
@@ -516,7 +533,7 @@ impl fmt::Debug for Connection {
     }
 }
 
-/// A chain of operations that knows its length.
+/// An iterator over operations to post, which knows how many send queue entries they need.
 trait ExactSizeChain: Iterator<Item = (Operation, Completer)> {
     fn queue_entry_count(&self) -> u32;
 }

@@ -1,11 +1,13 @@
 //! A domain consists of one pool of registered memory, the providers (transports) for its
-//! connections, and a watchdog that enforces operation timeouts. A `Link` is the provider-specific
-//! implementation of one connection.
+//! connections, and a watchdog that enforces operation timeouts. The providers are `verbs` for an
+//! RDMA device, `shm` for shared memory, and `tcp`. A `Link` is a provider's implementation of one
+//! connection.
 //!
 //! Pool memory can be used on any of the domain's connections, so the shards of one stripe may
-//! reach some peers over shared memory and others over TCP. A shared-memory (`shm`) peer maps the
-//! pool; the `shm` module describes what that peer can see. Use a separate domain for peers that
-//! must not see the pool's contents.
+//! reach some peers over shared memory and others over TCP.
+//!
+//! An `shm` peer maps the pool into its own process. The `shm` module describes what that peer can
+//! see. Use a separate domain for peers that must not see the pool's contents.
 
 use crate::config::{CONNECTIONS_MAX, DomainConfig};
 use crate::link::{Link, WeakLink};
@@ -31,8 +33,8 @@ pub struct Domain {
 }
 
 struct DomainState {
-    /// Holds the pool's memory registrations, so it must be dropped before the pool. It is
-    /// therefore declared before `local_end`, which owns the pool.
+    /// The RDMA devices with which the pool is registered. They must be dropped before the pool, so
+    /// this field is declared before `local_end`, which owns the pool.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::DeviceSet>>,
     local_end: LocalEnd,
@@ -112,7 +114,7 @@ impl Domain {
         }
     }
 
-    /// The registered memory of this domain.
+    /// Returns the domain's pool of registered memory.
     pub fn pool(&self) -> &Pool {
         &self.state.local_end.pool
     }
@@ -195,7 +197,7 @@ pub(crate) struct ConnectionReservation {
 }
 
 impl ConnectionReservation {
-    /// Turns the reservation into an established connection: adds `link` to the domain's registry,
+    /// Turns the reservation into an established connection. Adds `link` to the domain's registry,
     /// and starts the watchdog if it is not running.
     pub(crate) fn register_link(self, link: Link) -> OpenLink {
         let state = &self.domain.state;
@@ -219,8 +221,8 @@ impl Drop for ConnectionReservation {
     }
 }
 
-/// The provider's connection (`Link`), shared by all clones of a `Connection` and by its pending
-/// `Completion`s. Dropping the last reference closes the connection.
+/// Owns a `Link` on behalf of all clones of a `Connection` and its pending `Completion`s. Dropping
+/// this value closes the connection.
 pub(crate) struct OpenLink {
     pub(crate) link: Link,
     /// Keeps the domain and its watchdog alive.

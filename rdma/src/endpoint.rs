@@ -1,6 +1,9 @@
-//! Fabric endpoints: `shm:/path/fabric.sock`, `tcp:127.0.0.1:7001`, `verbs:10.77.0.1:7001`, or with
-//! a host name, `tcp:node-4.lan:7001`. Every build can parse all of them; [`Provider::check_available`]
-//! reports whether this build and host can use a provider.
+//! Endpoints of the fabric, the network over which tenfour's processes exchange data. An endpoint
+//! names a provider (transport) and an address, for example `shm:/path/fabric.sock`,
+//! `tcp:127.0.0.1:7001`, `tcp:node-4.lan:7001` or `verbs:10.77.0.1:7001`.
+//!
+//! Every build can parse all kinds of endpoint. [`Provider::check_available`] reports whether this
+//! build and host can use a provider.
 
 pub(crate) mod advertised;
 pub(crate) mod resolve;
@@ -14,7 +17,7 @@ use std::str::FromStr;
 use tenfour_types::{HostName, HostPort};
 use thiserror::Error;
 
-/// A transport that carries fabric operations.
+/// A transport that carries the fabric's READ, WRITE and SEND operations.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Provider {
     /// Shared memory between processes of one host.
@@ -78,7 +81,7 @@ pub enum Endpoint {
     VerbsHost(HostName),
 }
 
-/// Error from parsing an endpoint: the text is not `shm:PATH`, `tcp:ADDRESS:PORT` or
+/// An endpoint could not be parsed. The valid forms are `shm:PATH`, `tcp:ADDRESS:PORT` and
 /// `verbs:ADDRESS:PORT`, where `ADDRESS` is an IP address or a host name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
@@ -162,8 +165,9 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint to advertise after binding. If `self` has a host name, the result is
-    /// that name with the bound port; otherwise it is `bound_endpoint`.
+    /// Returns the endpoint to advertise to peers, after a listener for `self` was bound to
+    /// `bound_endpoint`. If `self` has a host name, the result is that name with the bound port.
+    /// Otherwise it is `bound_endpoint`.
     pub(crate) fn advertised_after_bind(&self, bound_endpoint: Self) -> Self {
         match (self, bound_endpoint) {
             (Self::TcpHost(name), Self::Tcp(address)) => {

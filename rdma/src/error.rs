@@ -1,4 +1,5 @@
-//! Errors of the RDMA fabric: one enum per kind of call, each with an `is_retryable` method.
+//! Errors of the fabric, the cluster's RDMA messaging layer. Each kind of call has its own error
+//! type, with an `is_retryable` method.
 //!
 //! A domain is a registered memory pool and the connections that use it. A provider is a transport
 //! (`shm`, `tcp` or `verbs`). A grant permits a peer to access a range of local memory.
@@ -8,9 +9,10 @@ use crate::{Buffer, HandshakeError, Provider, Unavailable};
 use std::io;
 use thiserror::Error;
 
-/// Why an operation failed; modelled on `ibv_wc_status`. An error that is detected before the
-/// operation is posted (see `LocalProtection` and `MessageTooLong`) leaves the connection usable.
-/// After any other error, the connection is in its error state.
+/// Why an operation failed. Modelled on `ibv_wc_status`.
+///
+/// `LocalProtection` and `MessageTooLong` leave the connection usable if they are detected before
+/// the operation is posted. Any other error puts the connection in its error state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperationError {
     /// The peer has not granted this access. Either the key, range, access right or connection is
@@ -114,7 +116,7 @@ pub enum GrantError {
     /// The buffer belongs to another domain's pool.
     #[error("the buffer belongs to another fabric domain")]
     OtherDomain,
-    /// The connection's grant limit is reached.
+    /// The connection has reached its limit on the number of grants.
     #[error("too many memory access grants on this fabric connection")]
     TooMany,
     /// The connection is in its error state.
@@ -125,9 +127,9 @@ pub enum GrantError {
     NoResources,
     /// The peer cannot access this memory in place, for one of these reasons:
     ///
-    /// - An `shm` peer can read only pool memory.
+    /// - An `shm` peer can read only memory from the domain's pool.
     /// - GPU memory needs a `verbs` connection.
-    /// - An encrypted `shm` or `verbs` connection has no read grants.
+    /// - Encrypted `shm` and `verbs` connections do not support read grants.
     ///
     /// Copy the data into a pool buffer, or send it in a message.
     #[error("the peer cannot access this memory directly over this connection")]
@@ -190,7 +192,7 @@ pub enum ListenError {
     /// The domain does not support the endpoint's provider.
     #[error("cannot listen over {endpoint}: this transport is not enabled in this process")]
     WrongProvider {
-        /// The endpoint's provider.
+        /// The provider that the requested endpoint needs.
         endpoint: Provider,
     },
     /// Another process is listening on the endpoint.
@@ -219,7 +221,7 @@ pub enum ConnectError {
     /// The domain does not support the endpoint's provider.
     #[error("cannot connect over {endpoint}: this transport is not enabled in this process")]
     WrongProvider {
-        /// The endpoint's provider.
+        /// The provider that the requested endpoint needs.
         endpoint: Provider,
     },
     /// The private data is longer than [`crate::PRIVATE_DATA_BYTES_MAX`].
@@ -237,11 +239,14 @@ pub enum ConnectError {
     /// The connection timeout expired.
     #[error("connection timed out")]
     Timeout,
-    /// The connection setup is invalid: the peer's shared memory lacks the required memfd seals, a
-    /// setup message is malformed, or the two ends cannot agree on encryption.
+    /// The connection could not be set up, for one of these reasons:
+    ///
+    /// - The peer's shared memory lacks the required memfd seals.
+    /// - A setup message is malformed.
+    /// - The two ends cannot agree on encryption.
     #[error("connection setup with the peer failed: {0}")]
     Setup(&'static str),
-    /// The domain's connection limit is reached.
+    /// The domain has reached its limit on the number of connections.
     #[error("this process has reached its limit of fabric connections")]
     TooMany,
 }

@@ -1,9 +1,11 @@
-//! Fuzz targets for everything that a fabric peer sends. `cargo test` also runs them on the inputs
-//! in `fuzz/corpus`.
+//! Fuzz targets for everything that a peer sends over the cluster's RDMA protocol. `cargo test`
+//! also runs them on the inputs in `fuzz/corpus`.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
-//! input could be decoded. Input that is protected by a MAC is also tried with a valid MAC, because
-//! the decoders must also withstand malformed input from an authenticated peer.
+//! input could be decoded.
+//!
+//! Where a message is protected by a MAC, the target also tries the input with a valid MAC. The
+//! decoders must withstand malformed input even from an authenticated peer.
 
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_first_message};
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
@@ -13,14 +15,15 @@ use crate::{AdvertisedEndpoint, ClusterKey, Endpoint};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-/// The `verbs` message codec. It does no I/O, so it can be fuzzed in builds without that provider.
+/// The message codec of the `verbs` transport. It does no I/O, so it can be fuzzed in builds
+/// without the `verbs` feature.
 #[path = "verbs/message.rs"]
 #[cfg_attr(feature = "verbs", allow(clippy::duplicate_mod))] // With `verbs`, the provider includes the same file.
 #[allow(dead_code, reason = "only its codecs are used here")]
 mod message;
 
-/// Checks that every `verbs` message header and greeting (connection private data) that decodes is
-/// encoded back to the same bytes.
+/// Checks that `verbs` message headers and greetings re-encode to the bytes that they were decoded
+/// from. A greeting is the private data that is sent when connecting.
 pub fn message(bytes: &[u8]) -> bool {
     let is_valid_header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
         assert_eq!(
@@ -37,7 +40,7 @@ pub fn message(bytes: &[u8]) -> bool {
     is_valid_header | is_valid_greeting
 }
 
-/// Checks that every TCP frame header that decodes is encoded back to the same bytes.
+/// Checks that TCP frame headers re-encode to the bytes that they were decoded from.
 pub fn frame(bytes: &[u8]) -> bool {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return false;
@@ -49,9 +52,11 @@ pub fn frame(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that every descriptor (an operation in the shared-memory ring) that decodes is encoded
-/// back to the same bytes. Also checks that the descriptor's size in the ring is a multiple of 8
-/// bytes, and small enough that it cannot overflow a ring position.
+/// Checks that descriptors re-encode to the bytes that they were decoded from. A descriptor is an
+/// operation in the shared-memory ring.
+///
+/// Also checks that the descriptor's size in the ring is a multiple of 8 bytes, and too small to
+/// overflow a ring position.
 pub fn descriptor(bytes: &[u8]) -> bool {
     let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else {
         return false;
@@ -127,7 +132,8 @@ pub fn opening(bytes: &[u8]) -> bool {
             }
             Err(_) => false,
         });
-    // The local nonce is random each time, so no proof in the fuzz input can be valid.
+    // The peer must prove that it has the key by responding to a random nonce, so no fixed input
+    // can authenticate.
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
     assert!(
         poll_once(accept_session(&mut stream, &key, b"ours"))

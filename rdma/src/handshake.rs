@@ -7,19 +7,20 @@
 //! initiator → acceptor   MAC("initiator", transcript)
 //! ```
 //!
-//! A hello is a short payload chosen by the caller. Hellos are authenticated but not secret: anyone
+//! A hello is a short payload chosen by the caller. Hellos are authenticated but not secret. Anyone
 //! who can reach the port sees the acceptor's hello.
 //!
-//! The MAC, also called the *proof*, is BLAKE3 keyed with the cluster key, over a role label and
-//! the transcript: both nonces and both hellos. Fresh nonces prevent replay, and the role label
-//! prevents reflection.
+//! The transcript consists of both nonces and both hellos. Each MAC, also called a *proof*, is a
+//! BLAKE3 hash of the transcript and the sender's role, keyed with the cluster key. Fresh nonces
+//! prevent replay, and the role prevents reflection.
 //!
 //! The two ends can then encrypt the rest of the stream ([`Session::encrypt`]). They use TLS 1.3 if
-//! both nonces carry the TLS flag. Otherwise they use the legacy key exchange, in which the nonces
-//! serve as X25519 public keys. The handshake does not decide whether to encrypt: callers negotiate
-//! that in their own authenticated messages.
+//! both have set `SUPPORTS_TLS_FLAG` in their nonces. Otherwise they use the legacy key exchange,
+//! in which the nonces serve as X25519 public keys. The handshake does not decide whether to
+//! encrypt. Callers negotiate that in their own authenticated messages.
 //!
-//! The handshake has no timeout of its own; the caller must set one (the fabric uses 5 s).
+//! The handshake has no timeout of its own, so the caller must set one. This crate's own
+//! connections use 5 s.
 
 pub(crate) mod key;
 pub(crate) mod unauthenticated_peers;
@@ -47,11 +48,12 @@ const NONCE_BYTES: usize = PUBLIC_KEY_BYTES;
 const FIRST_MESSAGE_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 /// Flag in the last byte of a nonce, set if the sender supports TLS.
 ///
-/// The two older tenfour releases, named here by commit, tolerate the flag:
+/// The flag is compatible with the two tenfour releases that predate it:
 ///
-/// - Release be64bb09 uses an X25519 public key as its nonce, so it never sets this bit. It ignores
-///   the bit in a peer's nonce (RFC 7748, section 5).
-/// - Release d270f17 sends a random nonce and may set the bit by chance, but it never encrypts.
+/// - The release at commit be64bb09 never sets this bit, because its nonce is an X25519 public key.
+///   It ignores the bit in a peer's nonce (RFC 7748, section 5).
+/// - The release at commit d270f17 may set the bit by chance, because its nonce is random. That is
+///   harmless, since it never encrypts.
 const SUPPORTS_TLS_FLAG: u8 = 0x80;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
@@ -157,9 +159,9 @@ impl Session {
             .map_err(|_| HandshakeError::Protocol)
     }
 
-    /// Returns the encryption state of a shared-memory (`shm`) or RDMA (`verbs`) connection. If
-    /// `should_encrypt` is set, first exchanges keys over `stream`, and derives the cipher that
-    /// encrypts the connection's payloads. `local_offer` is this end's encryption preference.
+    /// Returns the encryption state of a shared-memory (`shm`) or RDMA (`verbs`) connection.
+    /// `local_offer` is this end's encryption preference. If `should_encrypt` is set, exchanges
+    /// keys over `stream` and derives the cipher for the connection's payloads.
     pub(crate) async fn into_encryption_state<S>(
         self,
         stream: &mut S,
@@ -373,8 +375,8 @@ mod tests {
     use crate::document::assert_documented;
     use tokio::io::{DuplexStream, duplex};
 
-    /// The test vectors use `PUBLIC_HANDSHAKE_KEY`, the well-known key that external clients use in
-    /// place of the cluster key when they connect to a gateway.
+    /// The test vectors use the well-known `PUBLIC_HANDSHAKE_KEY`. External clients use it instead
+    /// of the cluster key when they connect to a gateway.
     #[test]
     fn handshake_matches_documented_vectors() {
         let first_message_with_nonce = |nonce_byte: u8| {
@@ -432,7 +434,8 @@ mod tests {
         );
     }
 
-    /// Runs the handshake as release be64bb09 does, which neither sets nor reads the TLS flag.
+    /// Runs the handshake like the pre-TLS release at commit be64bb09, which neither sets nor reads
+    /// the TLS flag.
     async fn run_legacy_handshake(
         stream: &mut DuplexStream,
         key: &ClusterKey,
@@ -545,8 +548,8 @@ mod tests {
 
     /// External clients connect to a gateway with a well-known key, so a man in the middle can
     /// complete a handshake with each end. But the two resulting connections have different channel
-    /// bindings. The client's login includes its channel binding, so the gateway rejects that
-    /// login.
+    /// bindings, which are values derived from each connection's keys. The client's login includes
+    /// its channel binding, so the gateway detects the mismatch and rejects the login.
     #[tokio::test]
     async fn man_in_the_middle_with_the_key_causes_different_channel_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);

@@ -1,25 +1,26 @@
 //! The tenfour fabric, the transport layer that moves data between processes. It provides
-//! registered memory, grants (a peer's permission to access a memory range), connections and
-//! one-sided operations (RDMA READ and WRITE).
+//! registered memory, connections and one-sided operations (RDMA READ and WRITE). A peer can access
+//! a range of local memory only while it has a *grant* for that range.
 //!
-//! Start at `domain` and `connection` for the API, and at `engine` for its semantics.
+//! The API starts in the modules `domain` and `connection`. The module `engine` defines its
+//! semantics.
 //!
-//! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of the
-//! domain's providers (transports). A [`Connection`] behaves like a reliable connected (RC) queue
-//! pair:
+//! A [`Domain`] owns one registered memory [`Pool`] and the connections that use it. Each
+//! [`Connection`] runs over one provider (transport), and behaves like a reliable connected (RC)
+//! queue pair:
 //!
 //! - Operations execute in the order they were posted.
-//! - The end that owns the memory checks every access against the connection's grants: the key, the
-//!   range, the access right and the expiry time.
+//! - The end that owns the memory checks every access against the key, range, access right and
+//!   expiry time of a grant.
 //! - The first failed operation moves both ends into the error state, and all other operations are
 //!   flushed.
 //! - An operation owns its memory until it completes. Dropping a future stops the wait, but never
 //!   cancels a transfer.
 //!
 //! There are three providers: `shm` for processes on one host, `verbs` for RDMA devices (cargo
-//! feature `verbs`), and `tcp` for everything else. They share the code that executes operations
-//! (`engine`), and one conformance suite (`tests/rdma/conformance.rs`). Each provider's module
-//! documents its wire format, and which access checks it can and cannot enforce.
+//! feature `verbs`), and `tcp` for everything else. They all use `engine`, and all pass the tests
+//! in `tests/rdma/conformance.rs`. Each provider's module documents its wire format, and which
+//! access checks it can and cannot enforce.
 //!
 //! A [`ForeignDomain`] serves third-party clients, which do not speak the fabric protocol. Its
 //! queue pairs are connected without the RDMA connection manager.

@@ -32,8 +32,7 @@ impl Link {
         }
     }
 
-    /// Returns the file descriptor from which the peer detects that this process has exited: the
-    /// kernel closes the descriptor on exit.
+    /// Returns the file descriptor whose closing tells the peer that this process has exited.
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Shm(link) => link.liveness_fd(),
@@ -86,9 +85,9 @@ impl Link {
         }
     }
 
-    /// Returns a function that allocates the remote key (rkey) for a grant, which permits the peer
-    /// to access a range of local memory. The function takes the range's address and length, and
-    /// the access right.
+    /// Returns a function that allocates the remote key (rkey) for a grant. A grant permits the
+    /// peer to access a range of local memory. The returned function takes the range's address and
+    /// length, and the access right.
     ///
     /// `adopted_memory` is the externally owned memory that the grant covers, or `None` if the
     /// grant covers the registered memory pool.
@@ -124,9 +123,8 @@ impl Link {
         Ok(())
     }
 
-    /// On `verbs`, schedules a grant's revocation after `ttl`, because the RDMA device checks
-    /// accesses and knows nothing of expiry times. Other providers check the expiry at each access,
-    /// so they need no timer.
+    /// Schedules a grant's revocation after `ttl`. Only `verbs` needs this, because the RDMA device
+    /// knows nothing of expiry times. The other providers check the expiry at each access.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
     pub(crate) fn schedule_expiry(&self, ttl: Duration) {
         #[cfg(feature = "verbs")]

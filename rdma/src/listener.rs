@@ -1,9 +1,11 @@
-//! Accepts fabric connections. Each connection authenticates with the cluster key in its own task,
-//! so that a slow or silent peer does not delay others. If too many connections are still
-//! authenticating, the oldest of them is closed.
+//! Accepts connections for the fabric, the transport layer between the cluster's processes.
 //!
-//! `accept` returns only authenticated connections. Each comes with the *private data* (application
-//! data) from its connection request.
+//! Each connection authenticates with the cluster key in its own task, so that a slow or silent
+//! peer does not delay others. If too many connections are still authenticating, the oldest of them
+//! is closed.
+//!
+//! `accept` returns only authenticated connections. Each comes with its *private data*, the
+//! application data from its connection request.
 
 use crate::config::{HANDSHAKE_TIMEOUT, PENDING_CONNECTIONS_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -179,8 +181,8 @@ impl ListenSocket {
                 *address,
                 PENDING_CONNECTIONS_MAX,
             )?)),
-            // The next two arms are unreachable: the caller has already rejected providers that are
-            // not compiled in, and resolved host names.
+            // The next two arms are unreachable. The caller has already resolved host names, and
+            // has rejected providers that are not compiled in.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => Err(io::ErrorKind::Unsupported.into()),
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {
@@ -219,8 +221,8 @@ impl UnauthenticatedStream {
 
 impl UnauthenticatedStream {
     /// Waits for the peer's first byte. Returns true if the peer disconnects without sending any,
-    /// as the health checks of load balancers and supervisors do. Only TCP connections can be
-    /// probes.
+    /// as the health checks of load balancers and supervisors do. Always false for transports other
+    /// than TCP.
     async fn is_port_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -308,7 +310,6 @@ async fn accept_loop(
     }
 }
 
-/// Authenticates the peer and reads its connection request.
 async fn authenticate_and_read_request(
     domain: Domain,
     stream: UnauthenticatedStream,
@@ -434,8 +435,10 @@ impl IncomingConnection {
     /// reach only the memory pool of `domain`.
     ///
     /// An `shm` peer maps its domain's whole pool, so isolating such peers from each other requires
-    /// separate domains. For `verbs`, `domain` must be the listener's domain, because the
-    /// connection cannot leave the RDMA protection domain in which its request arrived.
+    /// separate domains.
+    ///
+    /// For `verbs`, `domain` must be the listener's domain. The connection cannot leave the RDMA
+    /// protection domain in which its request arrived.
     pub async fn accept_in_domain(
         self,
         domain: &Domain,

@@ -1,5 +1,6 @@
-//! The local end of a domain's connections: their shared configuration and memory pool. Also holds
-//! the connection setup helpers for all providers (the `shm`, `tcp` and `verbs` transports).
+//! The configuration and memory pool that all connections of a `Domain` share at their local end.
+//! Also has the connection setup helpers for all providers (the `shm`, `tcp` and `verbs`
+//! transports).
 
 use crate::config::DomainConfig;
 use crate::engine::QueuePair;
@@ -76,8 +77,9 @@ impl LocalEnd {
         }
     }
 
-    /// Returns this end's preference for payload encryption on `shm` and `verbs` connections. Their
-    /// peers access memory directly, so there is no stream to encrypt as on `tcp`.
+    /// Returns whether this end wants to encrypt individual payloads. This applies to `shm` and
+    /// `verbs`, whose peers access memory directly. A `tcp` connection encrypts its whole stream
+    /// instead.
     pub(crate) fn payload_encryption_offer(&self) -> EncryptionOffer {
         match self.config.allows_payload_encryption {
             true => EncryptionOffer::for_direct_memory_access(self.config.encryption),

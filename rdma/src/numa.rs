@@ -35,7 +35,7 @@ impl NumaTopology {
         static TOPOLOGY: OnceLock<NumaTopology> = OnceLock::new();
         TOPOLOGY.get_or_init(|| {
             // Use the main thread's affinity, since other threads may be pinned. The call fails on
-            // machines with more CPUs than a `CpuSet` holds; all CPUs are then assumed to be
+            // machines with more CPUs than a `CpuSet` holds. In that case, assume that all CPUs are
             // allowed.
             let allowed_cpus = sched_getaffinity(Some(getpid())).ok();
             Self::read(Path::new("/"), |cpu| {
@@ -78,8 +78,8 @@ impl NumaTopology {
         }
     }
 
-    /// Returns the NUMA distance from the process's nearest CPU to a device, or `LOCAL_DISTANCE` if
-    /// the device's node is unknown.
+    /// Returns the shortest NUMA distance from any of the process's CPUs to a device's node, or
+    /// `LOCAL_DISTANCE` if that node is unknown.
     pub(crate) fn distance_to(&self, device_node_id: Option<usize>) -> u32 {
         let distance_from = |node: &NumaNode| {
             node.distances

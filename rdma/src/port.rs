@@ -64,8 +64,8 @@ impl RdmaPort {
             Some(read_port_attribute(&format!("gid_attrs/ndevs/{index}")))
                 .filter(|name| !name.is_empty())
         };
-        // A multi-port device has one interface per port. An interface's `dev_port` attribute is
-        // its port's index, counted from 0.
+        // A multi-port device has one interface per port. An interface's `dev_port` attribute
+        // counts ports from 0, whereas `port_number` counts from 1.
         let belongs_to_port = |interface_name: &&String| {
             let dev_port = read_device_attribute(&format!("device/net/{interface_name}/dev_port"))
                 .parse::<u32>();
@@ -83,7 +83,7 @@ impl RdmaPort {
             device: device_name.to_owned(),
             port_number: port_number.to_owned(),
             kind,
-            // An emulated device's sysfs directory has no `device_name` symlink to a physical device.
+            // An emulated device's sysfs directory has no `device/` symlink to a physical device.
             // verbs/device.rs uses the same check.
             is_software: !device_dir.join("device").exists(),
             is_active: read_port_attribute("state").ends_with("ACTIVE"),

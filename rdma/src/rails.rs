@@ -5,8 +5,8 @@
 //! over all rails. The kernel's routing table determines which port leads to an address. Routes are
 //! tried in this order:
 //!
-//! 1. Routes through active RDMA ports, starting with the port nearest to this process's CPUs by
-//!    NUMA distance.
+//! 1. Routes through active RDMA ports. Ports with a shorter NUMA distance to this process's CPUs
+//!    come first.
 //! 2. Routes through interfaces without RDMA.
 //! 3. Routes through RDMA ports that are down.
 
@@ -160,9 +160,10 @@ impl Rails {
     }
 }
 
-/// Orders a peer's endpoints for connecting. Adjacent endpoints of the same provider (transport)
-/// are alternative routes to the peer, and are sorted with the best route first. Equally good
-/// endpoints are rotated by `start_index`, so that a caller can use them round-robin.
+/// Returns a peer's endpoints in the order in which to try them. Adjacent endpoints of the same
+/// provider (transport) are alternative routes to the peer, and are sorted with the best route
+/// first. Equally good endpoints are rotated by `start_index`, so that a caller can use them
+/// round-robin.
 pub(crate) fn order_endpoints_for_connect(
     endpoints: Vec<Endpoint>,
     start_index: usize,
@@ -239,8 +240,8 @@ mod tests {
     use super::*;
     use crate::port::{TWO_NIC_SYSFS, mock_sysfs};
 
-    /// The mock ports are on the subnets 10.0.1.0/24, 10.0.3.0/24 (down) and 10.0.2.0/24. The
-    /// subnet 10.0.9.0/24 is on an interface without RDMA.
+    /// Returns three mock RDMA ports. Those on 10.0.1.0/24 and 10.0.2.0/24 are active, and the one
+    /// on 10.0.3.0/24 is down. The subnet 10.0.9.0/24 is on an interface without RDMA.
     fn mock_rails(allowed_cpus: &[usize]) -> Rails {
         let root_dir = mock_sysfs(TWO_NIC_SYSFS);
         let numa_topology = NumaTopology::read(root_dir.path(), |cpu| allowed_cpus.contains(&cpu));

@@ -2,7 +2,7 @@
 //! (`verbs`) connections, in the format of [`crate::wire::payload`].
 //!
 //! A *chain* is a list of operations that are posted together. Each encrypted WRITE is followed by
-//! a *write notice*, which carries the WRITE's authentication tag in a SEND.
+//! a SEND that carries its *write notice*. The notice holds the WRITE's authentication tag.
 
 use crate::OperationError;
 use crate::engine::QueuePair;
@@ -10,9 +10,9 @@ use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice};
 
-/// Returns the number of send queue entries that a chain needs once it is encrypted. A WRITE's
-/// notice normally shares the chain's next SEND. If the chain ends with a WRITE, the notice needs
-/// an extra entry.
+/// Returns the number of send queue entries that a chain needs once it is encrypted. A write notice
+/// is normally added to the chain's next SEND. If the chain ends with a WRITE, its notice needs an
+/// extra SEND.
 pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)

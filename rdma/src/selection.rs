@@ -1,7 +1,8 @@
-//! Selects the fabric provider (the `verbs`, `shm` or `tcp` transport): either the one that the
-//! configuration names, or the best one that both ends support.
+//! Selects the provider, that is, the transport between processes (`verbs`, `shm` or `tcp`). The
+//! `fabric` setting either names a provider, or is `auto`, which selects the best one that both
+//! ends support.
 //!
-//! Invariant: if the configuration names a provider, only that provider is used. A [`Fabric`] never
+//! Invariant: if the setting names a provider, only that provider is used. A [`Fabric`] never
 //! silently falls back to another provider.
 
 use crate::rails::Rails;
@@ -55,7 +56,7 @@ pub enum FabricConfigError {
         /// The conflicting endpoint.
         endpoint: Endpoint,
     },
-    /// None of the listen addresses is usable with this fabric.
+    /// None of the listen addresses is usable with this `fabric` setting.
     #[error("no listen address is usable with fabric = {fabric}: {hint}")]
     NoListenAddress {
         fabric: Fabric,
@@ -82,8 +83,8 @@ impl From<Endpoint> for ListenEndpoint {
     }
 }
 
-/// Returns two lists: the distinct providers of these endpoints, in order, and the optional
-/// providers among them. A provider is optional if it has no required endpoint.
+/// Returns the distinct providers of these endpoints in order, and a second list of those that are
+/// optional. A provider is optional if it has no required endpoint.
 pub fn all_and_optional_providers(endpoints: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
     let mut providers = Vec::new();
     for provider in endpoints

@@ -1,11 +1,20 @@
-//! The setup messages, which are exchanged after the authentication handshake and before the first
-//! operation: a request, then an accept or reject. Each message is authenticated with the session
-//! key. Messages have a fixed size, so that file descriptors can be attached to the first byte. The
-//! layout, by byte offset:
+//! The messages that set up a connection after the authentication handshake. The initiator sends a
+//! request, and the acceptor responds with an accept or a reject. Each message is authenticated
+//! with the session key. Messages have a fixed size, so that file descriptors can be attached to
+//! the first byte.
+//!
+//! The layout, by byte offset:
 //!
 //! ```text
-//! 0 kind   1 provider   2 length of private data   3..59 private data   59 encryption   60..64 zero
-//! 64..72 bytes of the pool (shm)   72..96 zero   96..128 MAC over label and 0..96
+//! 0        kind
+//! 1        provider (transport)
+//! 2        length of the private data
+//! 3..59    private data (chosen by the application)
+//! 59       encryption
+//! 60..64   zero
+//! 64..72   size of the sender's memory pool in bytes (used by `shm`)
+//! 72..96   zero
+//! 96..128  MAC over the sender's role and bytes 0..96
 //! ```
 //!
 //! In a request, the encryption byte is the initiator's offer ([`EncryptionOffer`]). In an accept,
@@ -47,9 +56,9 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Checks the peer's response (`self`) against this end's encryption `local_offer`. Returns whether
-    /// the connection is encrypted. Fails if the peer rejected the connection, or if its choice
-    /// conflicts with `local_offer`.
+    /// Checks the peer's response (`self`) against `local_offer`, this end's encryption preference.
+    /// Returns whether the connection is encrypted. Fails if the peer rejected the connection, or
+    /// if its choice conflicts with `local_offer`.
     pub(crate) fn check_response(
         &self,
         local_offer: EncryptionOffer,

@@ -1,5 +1,5 @@
-//! A streaming S3 client for a remote (another S3 store). It signs requests and applies a timeout
-//! to every wait; callers decide what to retry.
+//! A streaming S3 client for another S3 store (a remote). It signs requests and applies a timeout
+//! to every wait. It does not retry, which is left to callers.
 
 mod listing;
 mod object;
@@ -31,8 +31,8 @@ pub use hyper::{HeaderMap, Method};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a response's headers, and for each chunk of the response body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Slowest upload rate that does not time out. The wait for the response headers is extended by the
-/// time needed to send the request body at this rate.
+/// Slowest upload rate that does not time out. A request's timeout is extended by the time that its
+/// body would take to send at this rate.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Maximum size of an XML or JSON response body. Large enough for a listing of 1,000 keys of 1,024
 /// bytes each, even when percent-encoded.
@@ -54,7 +54,7 @@ pub enum RemoteError {
     /// The connection failed or timed out. The request may have taken effect.
     #[error("the remote is unreachable: {0}")]
     Unreachable(String),
-    /// The remote returned an error status. `code` is the S3 error code; it is empty if the
+    /// The remote returned an error status. `code` is the S3 error code. It is empty if the
     /// response has no body, as for HEAD.
     #[error("the remote responded with {status} {code}: {message}")]
     Status {
@@ -192,7 +192,7 @@ pub struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Adds a query parameter. A subresource has an empty value.
+    /// Adds a query parameter. For an S3 subresource such as `?tagging`, pass an empty value.
     pub fn query(mut self, name: &str, value: &str) -> Self {
         self.query.push((name.to_owned(), value.to_owned()));
         self

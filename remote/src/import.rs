@@ -1,14 +1,17 @@
 //! Imports a bucket from another S3 store (the source) while clients already use the local bucket.
 //!
-//! The `job` module copies all keys in the background. Until the import ends, `read` and `list` go
-//! to the source for versions that have not been copied yet. Before a client changes a key, `write`
-//! copies the versions that the change depends on.
+//! The `job` module copies all keys in the background. Until the import ends, the `read` and `list`
+//! modules query the source for versions that have not been copied yet. Before a client changes a
+//! key, the `write` module copies the versions that the change depends on.
 //!
-//! Invariant: a key's versions are copied newest first, and sort as older than every version that a
-//! client wrote locally. So if a key has any local version, its current version is local, and
-//! reading it needs no request to the source. Before a version is deleted permanently, all versions
-//! of the key are copied. The key then gets a tombstone, which stops the import from copying it
-//! again. A deleted version therefore cannot reappear.
+//! Invariants:
+//!
+//! - A key's versions are copied newest first. They sort as older than every version that a client
+//!   wrote locally. So if a key has any local version, its current version is local, and reading it
+//!   needs no request to the source.
+//! - A deleted version cannot reappear. Before a version is deleted permanently, all versions of
+//!   its key are copied. The key then gets a tombstone, which stops the import from copying it
+//!   again.
 
 mod attributes;
 mod control;
@@ -44,29 +47,30 @@ use tenfour_types::{BucketId, MetaGroupId, ObjectKey, VersionId, VersionRef};
 use thiserror::Error;
 use tokio::sync::{Semaphore, watch};
 
-/// A pull copies the missing versions of one key. This limits the concurrent pulls per gateway that
-/// client requests are waiting for.
+/// Maximum number of concurrent on-demand pulls per gateway. A pull copies the missing versions of
+/// one key. It is on demand if a client request is waiting for it.
 const ON_DEMAND_PULLS_MAX: usize = 64;
-/// When a client reads a large object that the job has not copied yet, the gateway pulls it early,
-/// in the background. This limits such concurrent pulls per gateway.
+/// Maximum number of concurrent early pulls per gateway. An early pull starts when a client reads a
+/// large object that the job has not copied yet. It runs in the background.
 const EARLY_PULLS_MAX: usize = 4;
 
-/// The settings of an import, stored as JSON in the bucket setting [`IMPORT_DOCUMENT`].
+/// The settings of an import. They are stored as JSON in the bucket's settings document named
+/// [`IMPORT_DOCUMENT`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ImportSettings {
     /// Identifies the current pass (one full scan of the source) by its start time, in milliseconds
     /// since the Unix epoch.
     pub pass: u64,
     pub remote: String,
-    /// The bucket at the remote.
+    /// Name of the source bucket, in the S3 store that `remote` names.
     pub bucket: String,
     /// Whether the source has ever had versioning enabled.
     pub is_versioned: bool,
     /// Whether the source's ETags are known not to be MD5s.
     pub has_opaque_etags: bool,
-    /// Rate limit of the background copy.
+    /// Rate limit of the background job.
     pub bytes_per_second: Option<u64>,
-    /// Number of keys that the background copy works on at once.
+    /// Number of keys that the background job copies at once.
     pub concurrency: u16,
 }
 
@@ -75,7 +79,8 @@ impl ImportSettings {
         Self::from_document(config, bucket_id, IMPORT_DOCUMENT)
     }
 
-    /// Returns the settings of a cancelled import whose tombstones the bucket still keeps.
+    /// Returns the settings of a cancelled import, if the bucket still keeps that import's
+    /// tombstones.
     pub fn for_cancelled_import(config: &Config, bucket_id: BucketId) -> Option<Self> {
         Self::from_document(config, bucket_id, TOMBSTONES_DOCUMENT)
             .filter(|_| Self::for_bucket(config, bucket_id).is_none())
@@ -118,8 +123,8 @@ impl From<MetadataError> for ImportError {
 }
 
 impl From<ImportError> for AccessError {
-    /// Clients always see a 503, never a 404, because sync tools would conclude that the object was
-    /// deleted. The remote's error text is omitted, since it is meant only for operators.
+    /// Maps every import error to a 503. A 404 would make sync tools conclude that the object was
+    /// deleted. The source's error text is omitted, since it is meant only for operators.
     fn from(error: ImportError) -> Self {
         Self::ImportSourceUnavailable(match error {
             ImportError::Source(RemoteError::Status { status, .. }) => {
@@ -137,12 +142,12 @@ struct CopyId {
     bucket_id: BucketId,
     key: ObjectKey,
     version_id: VersionId,
-    /// Part of the id, so that a client's request never waits for a copy that is subject to the
-    /// job's rate limit.
+    /// Whether the background job's rate limit applies to this copy. This is part of the id, so
+    /// that a client's request never waits for a rate-limited copy.
     is_rate_limited: bool,
 }
 
-/// The state that a gateway's imports share.
+/// State shared by all imports on one gateway.
 pub struct SharedImportState {
     clients: RemoteClientCache,
     /// The versions being copied. Each channel closes when its copy ends.
@@ -170,7 +175,8 @@ pub struct Import {
     pub shared: Arc<SharedImportState>,
     pub bucket: Bucket,
     pub settings: Arc<ImportSettings>,
-    /// Whether the background job uses this instance, rather than a client's request.
+    /// True if this instance belongs to the background job, and false if it serves a client's
+    /// request.
     pub is_background_job: bool,
 }
 
@@ -217,8 +223,12 @@ impl Import {
         Ok(state.keys.first().copied().unwrap_or_default())
     }
 
-    /// Returns the import state of keys and prefixes. Each key is queried in its own metadata group
-    /// and each prefix in all groups, with at most `LIST_KEYS_MAX` entries per query.
+    /// Returns what the local bucket holds for each key, and whether there are deletions under each
+    /// prefix.
+    ///
+    /// The bucket's metadata is spread over several Raft groups (metadata groups). A key is queried
+    /// in the group that owns it, and a prefix in all groups. Each query has at most
+    /// `LIST_KEYS_MAX` entries.
     async fn query_import_state(
         &self,
         keys: &[ObjectKey],

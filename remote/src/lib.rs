@@ -1,8 +1,8 @@
-//! Imports from and replicates to other S3 stores, through their public S3 API.
+//! Imports from and replicates to other S3 stores (remotes), through their public S3 API.
 //!
-//! Only operators configure the other stores ([`remotes`]); users cannot specify addresses
-//! themselves. [`client`] is the S3 client for a remote. A copied version keeps its identity, such
-//! as its version id and modification time ([`tenfour_ops::identity`]).
+//! Only operators configure [`remotes`]. Users cannot specify addresses themselves. [`client`] is
+//! the S3 client for a remote. A copied version keeps its identity, such as its version id and
+//! modification time ([`tenfour_ops::identity`]).
 
 pub mod client;
 pub mod import;

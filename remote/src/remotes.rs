@@ -1,5 +1,5 @@
-//! Remotes: the external S3 endpoints that operators have configured. Each is stored as a JSON
-//! document in metadata group 0.
+//! Stores remotes, which are the external S3 endpoints that operators have configured. Each remote
+//! is a JSON document in the cluster configuration.
 //!
 //! Each remote's secret key is encrypted with its own data key. That data key is wrapped in the
 //! same way as the data key of an SSE-S3 object.
@@ -142,8 +142,8 @@ impl Remote {
     }
 }
 
-/// Caches one client, with its connection pool, for each remote in use. Maps the remote's name to
-/// the JSON document that the client was built from, and the client.
+/// Caches one client, with its connection pool, for each remote in use. The map's key is the
+/// remote's name. Its value holds the remote's JSON document and the client built from it.
 #[derive(Default)]
 pub struct RemoteClientCache(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>);
 
@@ -210,13 +210,13 @@ fn create_cipher(data_key: &DataKey) -> Result<LessSafeKey, KeyError> {
     key.map(LessSafeKey::new).map_err(|_| KeyError::Damaged)
 }
 
-/// A constant nonce is safe, because each data key encrypts one message.
+/// A constant nonce is safe, because each data key encrypts only one message.
 fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// Binds the encrypted secret key to the remote's URL and access key, so that an edited document
-/// cannot redirect signed requests.
+/// Binds the encrypted secret key to the remote's URL and access key. Editing the stored document
+/// then cannot redirect signed requests to another server.
 fn associated_data(endpoint: &Endpoint) -> Aad<String> {
     Aad::from(format!(
         "tenfour remote v1\0{}\0{}",

@@ -1,10 +1,12 @@
-//! Sends object versions to their buckets' replication destinations. Each version to send is a task
-//! in a queue, and the metadata groups store the queues.
+//! Sends object versions to their buckets' replication destinations.
 //!
-//! Each metadata group is assigned to one gateway, which runs one `QueueWorker` for each bucket
-//! that has work in that group. A task leaves the queue only after the destination has confirmed
-//! the version, so a gateway may be killed at any point. The `transfer` module explains why sending
-//! a version again creates no duplicate.
+//! Object metadata is spread over several Raft groups (metadata groups). Each group stores a queue
+//! for each replicated bucket, with one task for each version to send.
+//!
+//! Each metadata group is assigned to one gateway. That gateway runs one `QueueWorker` for each
+//! bucket that has work in the group. A task leaves the queue only after the destination has
+//! confirmed the version, so a gateway may be killed at any point. The `transfer` module explains
+//! why sending a version again creates no duplicate.
 
 mod adoption;
 mod attributes;
@@ -40,7 +42,8 @@ use tokio::time::{Instant, sleep};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the assignment of metadata groups to gateways is cached.
 const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
-/// Maximum interval between scans for orphaned queues, whose buckets are no longer replicated.
+/// Maximum interval between scans for orphaned queues. A queue is orphaned if its bucket is no
+/// longer replicated.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A spawned tokio task that is aborted when this is dropped.
@@ -103,8 +106,8 @@ async fn run_queue_workers(shared: &Arc<SharedReplicationState>) {
     }
 }
 
-/// Returns the buckets that have work, with their backlogs. Work is a pending task, or an
-/// unfinished scan for existing versions to queue.
+/// Returns the buckets that have work, with their backlogs. A bucket has work if it has a pending
+/// task, or if the scan that queues its existing versions has not finished.
 async fn buckets_with_work(
     metadata: &Metadata,
     config: &Config,
@@ -128,9 +131,11 @@ async fn buckets_with_work(
         .collect())
 }
 
-/// Discards the queues of buckets that are no longer replicated, because their tasks would block
-/// lifecycle rules forever. Every gateway does this for all metadata groups, so the cleanup does
-/// not depend on group assignments.
+/// Discards the queues of buckets that are no longer replicated. Lifecycle rules wait for a
+/// version's replication, so leftover tasks would block them forever.
+///
+/// Every gateway does this for all metadata groups, so the cleanup does not depend on group
+/// assignments.
 async fn run_queue_cleanup(metadata: &Metadata) {
     let (mut previous_bucket_count, mut next_cleanup_at) =
         (0, Instant::now() + CLEANUP_INTERVAL.scaled());

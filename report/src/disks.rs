@@ -9,11 +9,11 @@ use tenfour_types::{DiskId, NodeId, Scaled};
 /// A disk on which one operation has been running for this long counts as out of service.
 const HANG_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Reconciles the nodes' disk reports with the cluster map, so that each disk's `healthy` flag
-/// alone says whether the disk is in service.
+/// Combines the nodes' disk reports with the cluster map. Afterwards, each disk's `healthy` flag is
+/// true only if the disk is in service.
 ///
-/// A failed disk stays in the result until it is replaced or removed from its node's configuration,
-/// even after its shards were rebuilt.
+/// A failed disk stays in the result even after its shards have been rebuilt elsewhere. It
+/// disappears when it is replaced, or removed from its node's configuration.
 pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
     let ClusterStatus {
         map,
@@ -22,8 +22,8 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
         disk_metrics: metrics_by_node,
         ..
     } = &mut status;
-    // A node normally reports all of its disks or none. The exception is a replacement disk whose
-    // directory is unreadable, which the node omits. Add such a disk to the report as unhealthy.
+    // A node normally reports all of its disks or none. However, it omits a replacement disk whose
+    // directory it cannot read. Add such a disk to the report as unhealthy.
     for (disk_id, map_disk) in &map.disks {
         let holds_shards = matches!(map_disk.state, DiskState::Up | DiskState::Draining);
         if let Some(reported_disks) = disks_by_node.get_mut(&map_disk.node)
@@ -87,8 +87,8 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
     status
 }
 
-/// Returns one line for each disk that is out of service. Skips the disks of nodes that are marked
-/// out, because those nodes are reported as a whole.
+/// Returns one line for each disk that is out of service. Skips the disks of nodes in the state
+/// `Out`, because each such node is reported as a whole.
 pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
     let describe_node_disks = |(node_id, disks): (&NodeId, &Vec<DiskStatus>)| {
         let offline_reports = status

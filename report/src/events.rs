@@ -1,5 +1,5 @@
-//! Reports the backlog of undelivered S3 event notifications for each notification target
-//! (destination).
+//! Reports the backlog of undelivered S3 event notifications. The backlog is shown for each
+//! notification target, which is a destination such as a webhook.
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -9,7 +9,8 @@ use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 
 /// Returns each notification target's backlog, summed over the metadata groups that respond.
-/// Returns an empty map if the cluster's feature level does not support events.
+/// Returns an empty map if the cluster has not yet been upgraded to a feature level with event
+/// notifications.
 pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklog> {
     let backlogs_query = IndexQuery::Events {
         notification_target: String::new(),

@@ -4,8 +4,8 @@ use crate::gateways::{GatewayLease, gateway_leases};
 use serde_json::json;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
-/// Sums the progress of all nodes, except for `rounds` (completed collection passes), which is the
-/// minimum over the nodes.
+/// Sums the garbage collection progress of all nodes. The exception is `rounds`, the number of
+/// completed passes, for which the minimum is taken.
 fn total_progress(status: &ClusterStatus) -> GcProgress {
     let mut total = GcProgress {
         rounds: u64::MAX,
@@ -60,9 +60,9 @@ pub fn to_text(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns what keeps the space of recently deleted objects from being reclaimed. The boolean is
-/// whether reclamation waits for the next metadata backup. The list names the unresponsive
-/// gateways, whose leases still protect the data.
+/// Returns the reasons why the space of recently deleted objects cannot be reclaimed yet:
+/// - whether reclamation is waiting for the next metadata backup;
+/// - the names of unresponsive gateways, whose leases still protect the data.
 fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
     let silent_leases = gateway_leases(status).filter(GatewayLease::is_silent);
     (

@@ -1,5 +1,5 @@
-//! Reports the objects that RDMA clients hold open, by gateway and user. Each open handle pins its
-//! object, that is, keeps the object's data readable.
+//! Reports the objects that RDMA clients hold open, by gateway and user. An open handle *pins* its
+//! object: the data stays readable even if the object is deleted or overwritten.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};

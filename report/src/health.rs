@@ -1,5 +1,8 @@
 //! Derives health from the cluster map: which nodes and disks are in service, and how many more can
 //! be lost.
+//!
+//! A placement group assigns each shard of its stripes to a disk. A stripe's *shape* is its number
+//! of data shards. A wider shape has more of them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use tenfour_placement::{
 use tenfour_types::{DiskId, NodeId, Shape};
 
 /// Returns a copy of the cluster map in which all unhealthy disks are marked as lost (`Poisoned`).
-/// The committed map marks a disk as lost only once its loss is certain.
+/// The real map marks a disk as lost only once the loss is certain.
 pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
     for disk in status.disks.values().flatten().filter(|disk| !disk.healthy) {
@@ -31,14 +34,13 @@ fn disks_with_shards(map: &ClusterMap, node_id: NodeId) -> impl Iterator<Item = 
     disks.map(|(id, _)| *id)
 }
 
-/// Returns the *silent* nodes: those that have sent no heartbeat for longer than `max_heartbeat_age`,
-/// although the map says that they are up. Nodes that cannot hold shards are ignored. Right after a
-/// metadata leader change, all nodes count as silent, because the new leader has received no
+/// Returns the *silent* nodes. A node is silent if the map says that it is up, but its last
+/// heartbeat is older than `max_heartbeat_age`. Nodes that cannot hold shards are ignored. Right
+/// after a metadata leader change, all nodes are silent, because the new leader has received no
 /// heartbeats yet.
 ///
-/// If `requires_disk_report` is set, also returns the nodes that have not reported their disks. Do
-/// not set it while the cluster is at its lowest feature level, where nodes never report their
-/// disks.
+/// If `requires_disk_report` is set, a node that has not reported its disks is also silent. Do not
+/// set it at the cluster's lowest feature level, where nodes never report their disks.
 pub fn silent_nodes(
     status: &ClusterStatus,
     max_heartbeat_age: Duration,
@@ -65,14 +67,14 @@ pub fn silent_nodes(
         .collect()
 }
 
-/// Whether some placement group has too few disks in service to read its stripes. `widest_shape` is the
-/// erasure code layout with the most data shards that any stored stripe uses.
+/// Whether some placement group has too few disks in service to read its stripes. `widest_shape` is
+/// the widest shape of any stored stripe.
 pub fn has_unreadable_placement_group(map: &ClusterMap, widest_shape: Shape) -> bool {
     !map.groups.is_empty() && map.tolerance(widest_shape).is_none()
 }
 
-/// Returns how many arbitrary node failures stripes of this shape will tolerate once rebalancing
-/// has finished and all nodes are up.
+/// Returns how many node failures a stripe of this shape will tolerate in the worst placement
+/// group. Assumes that rebalancing has finished and that all nodes are up.
 pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
     let rebalanced_groups = rebalance(&map.groups, map);
     let group_tolerance = |group: &PlacementGroup| {

@@ -1,5 +1,6 @@
-//! Reports the progress of imports, which copy a bucket from a remote S3 service. Each pass of an
-//! import scans the source twice: one scan counts its object versions, and the other copies them.
+//! Reports the progress of imports. An import copies a bucket from a remote S3 service (the
+//! source), in one or more passes. Each pass scans the source twice: one scan counts its object
+//! versions, and the other copies them.
 
 use crate::units::{ByteSize, format_remaining, now_ms};
 use futures::future::join_all;
@@ -9,8 +10,8 @@ use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_types::BucketName;
 
-/// An unfinished import that has saved no checkpoint for this long is reported as interrupted. If
-/// the gateway that runs an import dies, another gateway takes over sooner than this.
+/// An unfinished import that has saved no checkpoint for this long is reported as interrupted. This
+/// is longer than another gateway needs to take over an import from a dead gateway.
 const INTERRUPTED_AFTER_MS: u64 = 90_000;
 
 #[derive(Clone, Debug)]
@@ -21,8 +22,8 @@ pub struct ImportStatus {
     pub progress: ImportProgress,
 }
 
-/// Returns the status of each import in the client's cached configuration, sorted by bucket. If an
-/// import's progress cannot be read, the failure is reported in its `progress.error`.
+/// Returns the status of each import, sorted by bucket. The imports are taken from the client's
+/// cached configuration. If an import's progress cannot be read, its `progress.error` says why.
 pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
     let config = &metadata.config();
     let bucket_ids = config.buckets_with_document(IMPORT_DOCUMENT);
@@ -143,8 +144,9 @@ impl ImportStatus {
         self.progress.done_bytes.max(self.progress.copy_scan.bytes)
     }
 
-    /// Estimates the remaining time from the byte rate or, if that is zero, from the version rate.
-    /// Returns `None` unless the source has been fully counted and the import is copying.
+    /// Estimates the remaining time from the bytes copied per second. If that rate is zero, uses
+    /// the versions copied per second. Returns `None` unless the source has been fully counted and
+    /// the import is copying.
     pub fn seconds_left(&self) -> Option<u64> {
         let ImportProgress {
             counted,

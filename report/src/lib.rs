@@ -1,10 +1,10 @@
-//! Cluster status as data and text, shared by `tenfour status`, `tenfour status --check`, the
-//! exporter and the gateway's console. Also implements operator actions on nodes, with their safety
-//! checks.
+//! Reports the cluster's status as data and as text. It is used by `tenfour status`, the Prometheus
+//! exporter and the gateway's web console. The crate also implements operator actions on nodes,
+//! with their safety checks.
 //!
 //! Start reading at [`model`], which collects the health data that all of these tools display.
-//! [`verdict`] rates that health, [`overview`] adds the rest of the cluster's status, and
-//! [`node_actions`] implements the operator actions.
+//! [`verdict`] assigns a severity to that data. [`overview`] adds the rest of the cluster's status,
+//! and [`node_actions`] implements the operator actions.
 
 pub mod backups;
 pub mod disks;
@@ -50,8 +50,8 @@ pub enum ReportError {
     UnexpectedResponse(String),
 }
 
-/// Returns the metadata service's view of all nodes, disks and gateways, after [`disks::reconcile_disk_health`]
-/// has corrected the disks' health flags.
+/// Returns the metadata service's view of all nodes, disks and gateways. The disks' health flags
+/// are corrected by [`disks::reconcile_disk_health`].
 pub async fn fetch_cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(disks::reconcile_disk_health(status)),

@@ -1,4 +1,5 @@
-//! Reports the progress of lifecycle scans, and how much they have removed.
+//! Reports the progress of the daily scans that apply S3 lifecycle rules, and how much they have
+//! removed. Each metadata Raft group is scanned separately.
 
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -42,8 +43,8 @@ impl LifecycleProgress {
         }
     }
 
-    /// Returns the scheduled start (a midnight) of the latest scan, in milliseconds since the Unix
-    /// epoch.
+    /// Returns the midnight at which the latest scan was scheduled to start, in milliseconds since
+    /// the Unix epoch.
     pub fn latest_scan_start_ms(&self) -> Option<u64> {
         self.scans.iter().map(|scan| scan.midnight_ms).max()
     }

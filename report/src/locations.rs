@@ -1,4 +1,5 @@
-//! Reports which replicas host each metadata group, and any group move in progress.
+//! Reports which metadata replicas host each metadata Raft group, and whether a group is moving
+//! between replicas.
 
 use crate::ReportError;
 use serde_json::{Value, json};

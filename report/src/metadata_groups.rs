@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 use tenfour_metadata_client::{GroupStatus, MetadataStatus};
 use tenfour_types::MetaGroupId;
 
-/// A group's status as seen by its leader, or by another replica if it has no leader.
+/// The health of one metadata Raft group, as seen by its leader. If the group has no leader,
+/// another replica's view is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataGroupHealth {
     pub group: MetaGroupId,

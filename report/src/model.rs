@@ -1,9 +1,9 @@
-//! The health model. `tenfour status` (text, JSON and `--check`), the console and the exporter all
-//! render one [`Health`].
+//! The cluster health model. `tenfour status`, the web console and the Prometheus exporter all
+//! render the same [`Health`].
 //!
 //! The model treats something as healthy only if that is confirmed. A node without a recent
-//! heartbeat counts as down even before the failure detector marks it down. A metadata group counts
-//! as available only after it has served a linearizable read.
+//! heartbeat counts as down even before the failure detector marks it down. A metadata Raft group
+//! counts as available only after it has served a linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
 use crate::imports::{self, ImportStatus};
@@ -27,14 +27,15 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_M
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
 pub struct HealthTimeLimits {
-    /// A node counts as silent (probably down) if its last heartbeat is older than this when the
-    /// collection starts, and it sends no new one during the collection.
+    /// Maximum age of a heartbeat that still counts as recent, measured at the start of the
+    /// collection. A node is *silent* (probably down) if it has no recent heartbeat and sends none
+    /// during the collection.
     pub max_heartbeat_age: Duration,
     /// How long to wait for a recent heartbeat from every node, and for a response from every
     /// metadata group.
     pub response_timeout: Duration,
-    /// Time limit for scanning the stripes with misplaced shards (shards that are not on their
-    /// assigned disk). Such stripes can lower the cluster's fault tolerance.
+    /// Time limit for scanning the stripes that have misplaced shards. A shard is misplaced if it
+    /// is not on its assigned disk. Such stripes can lower the cluster's fault tolerance.
     pub misplaced_scan_timeout: Duration,
     /// Time limit for scanning all stripes. That scan runs only while placement groups are
     /// degraded. If it times out, the count of degraded stripes is only a lower bound.
@@ -78,7 +79,8 @@ impl HealthTimeLimits {
 /// and a summary from it.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// The nodes, disks and gateways, as seen by metadata group 0.
+    /// The nodes, disks and gateways, as seen by metadata group 0, which holds the cluster
+    /// configuration.
     pub status: ClusterStatus,
     /// Nodes that are up in the cluster map, but sent no heartbeat in time.
     pub silent_nodes: BTreeSet<NodeId>,
@@ -87,7 +89,8 @@ pub struct Health {
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripes: StripeRedundancy,
-    /// The stripe shapes (numbers of data shards) in use.
+    /// The stripe shapes in use. A shape is a stripe's number of data shards, and a wider shape has
+    /// more of them.
     pub shapes: Shapes,
     /// How many more node or disk failures the cluster can tolerate. `None` if some objects cannot
     /// be read, or if there are no placement groups.
@@ -169,8 +172,8 @@ impl Health {
         Ok(health.with_stripe_redundancy(stripe_redundancy))
     }
 
-    /// Returns the health of a cluster, assuming that no shard is misplaced and that no stored
-    /// stripe is wider than the shape used for new stripes.
+    /// Returns the health of a cluster without scanning its stripes. Assumes that no shard is
+    /// misplaced, and that no stored stripe has more data shards than new stripes get.
     pub fn new(
         status: ClusterStatus,
         silent_nodes: BTreeSet<NodeId>,

@@ -1,8 +1,10 @@
-//! Operator actions on nodes, shared by `tenfour admin node` and the console.
+//! Operator actions on storage nodes, shared by `tenfour admin node` and the web console.
 //!
 //! Each action changes the cluster map and returns a message that says what will happen next. The
-//! cluster then moves the data in the background. An action that would reduce redundancy, overfill
-//! nodes or lose objects is rejected with a reason, unless the operator passes an override flag.
+//! cluster then moves the data in the background.
+//!
+//! An action is rejected if it would reduce redundancy, overfill nodes or lose objects. The
+//! operator can confirm such an action with an override flag.
 //!
 //! Data moves in units of *slots*. A placement group has one slot per shard index, and each slot is
 //! assigned to a disk.
@@ -128,8 +130,9 @@ pub async fn drain(
         .values_mut()
         .filter(|disk| disk.node == node_id);
     disks.for_each(|disk| disk.state = DiskState::Draining);
-    // Check the tolerance for the stripe shape with the most data shards. New stripes may get fewer
-    // data shards after the drain, but stored stripes keep their shape until they are rewritten.
+    // Check the fault tolerance of the stripes with the most data shards (the widest shape). New
+    // stripes may get fewer data shards after the drain, but stored stripes do not change until
+    // they are rewritten.
     let widest_shape = Shapes::fetch(metadata, &map).await.widest;
     let (current_tolerance, tolerance_after_drain) = (
         planned_node_tolerance(&map, widest_shape),
@@ -210,7 +213,7 @@ pub async fn replace(
     ))
 }
 
-/// Returns a node that was marked out to service. Its disks must still be intact.
+/// Puts a node that was marked out back into service. Its disks must still be intact.
 pub async fn return_to_service(
     metadata: &Metadata,
     node_id: NodeId,
@@ -255,8 +258,8 @@ pub async fn declare_lost(
             flag: OverrideFlag::AcceptLoss,
         });
     }
-    // Mark the node out before its disks are marked lost. Otherwise the slots of one disk could
-    // move to another disk of the same node.
+    // Mark the node out before marking its disks lost. Otherwise the slots of the first lost disk
+    // could be reassigned to another disk of the same node.
     commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
@@ -347,7 +350,8 @@ pub async fn remove_closed(
     ))
 }
 
-/// Fails instead of waiting if data is still moving off the node.
+/// Closes a node to writes, then removes it. Fails instead of waiting if data is still moving off
+/// the node.
 pub async fn close_and_remove(
     metadata: &Metadata,
     node_id: NodeId,

@@ -163,8 +163,8 @@ impl Overview {
         })
     }
 
-    /// Returns a disk as JSON. The fields that come from the disk's node are null until the node's
-    /// first heartbeat.
+    /// Returns a disk as JSON. Fields that the storage node reports are null until its first
+    /// heartbeat.
     fn disk_json(&self, disk_id: DiskId, disk: &Disk) -> Value {
         let disk_status = self
             .health

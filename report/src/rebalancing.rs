@@ -22,8 +22,8 @@ pub struct RemainingMoves {
     pub moving_slot_count: usize,
     /// Slots that have not started moving.
     pub waiting_slot_count: usize,
-    /// Estimate of the bytes left to move, based on the average slot size. It errs on the high
-    /// side, because a slot that is partly moved counts in full.
+    /// Estimate of the bytes left to move, based on the average slot size. It tends to be too high,
+    /// because a partly moved slot counts in full.
     pub bytes: u64,
     /// The configured rate limit and the measured rate.
     pub rates: RebalanceStatus,
@@ -35,8 +35,8 @@ impl RemainingMoves {
         Self::fetch_with_stored_bytes(metadata, map, None).await
     }
 
-    /// Like `fetch`, but the caller supplies the cluster's stored bytes, which saves scanning the
-    /// stripes.
+    /// Like `fetch`, but does not scan the stripes. The caller supplies the total size of the
+    /// stored data instead.
     pub async fn estimate(
         metadata: &Metadata,
         map: &ClusterMap,

@@ -18,8 +18,10 @@ pub fn sum(status: &ClusterStatus) -> RepairProgress {
 }
 
 /// Estimates the remaining repair time, which is the time that the slowest node needs at its
-/// current rate. Returns `None` if shards are left but no node is rebuilding. Also returns `None`
-/// before the first shard has been rebuilt, because the average shard size is still unknown.
+/// current rate.
+///
+/// Returns `None` if shards are left but no node is rebuilding. Also returns `None` until the first
+/// shard has been rebuilt, because the average shard size is unknown before that.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     let total = sum(status);
     if total.shards_left == 0 {

@@ -1,4 +1,4 @@
-//! Reports the replication lag of each replicated bucket.
+//! Reports the lag of S3 bucket replication to remote destinations, for each replicated bucket.
 
 use crate::ReportError;
 use crate::units::{ByteSize, format_elapsed, now_ms};
@@ -10,8 +10,8 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskTotals};
 use tenfour_types::BucketId;
 
-/// `tenfour status` warns when a pending change is older than this. The alert
-/// `TenfourReplicationBehind` uses the same threshold.
+/// `tenfour status` warns when a change has been waiting for replication for longer than this. The
+/// Prometheus alert `TenfourReplicationBehind` uses the same threshold.
 const LAG_WARNING_SECONDS: u64 = 900;
 
 /// A bucket's replication queue, summed over the metadata groups.
@@ -67,8 +67,8 @@ pub async fn fetch(metadata: &Metadata) -> Result<ReplicationByBucket, ReportErr
         .collect())
 }
 
-/// A bucket's replication configuration can request a scan that queues the existing object
-/// versions. Returns that scan's id, or 0 if no scan is requested.
+/// Returns the id of the scan that the bucket's replication configuration requests, or 0 if it
+/// requests none. Such a scan adds the existing object versions to the queue.
 fn requested_scan_id(settings: &BucketSettings) -> u64 {
     let text = settings.documents.get(DOCUMENT_NAME);
     let document = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
@@ -91,8 +91,8 @@ impl BucketReplication {
         let mut total = Self {
             oldest_pending_seconds: now_ms.saturating_sub(oldest_pending_ms.unwrap_or(now_ms))
                 / 1000,
-            // A metadata group without a backlog for the bucket has not started scanning: the first
-            // step of a scan creates the backlog if it is missing.
+            // A scan creates the bucket's backlog in its first step. A metadata group that has no
+            // backlog has therefore not started scanning.
             is_scanning: group_backlogs.len() < group_count,
             ..Self::default()
         };

@@ -1,4 +1,5 @@
-//! Reports the progress and findings of the disk scrub.
+//! Reports the progress and findings of the scrub, which periodically reads and verifies all shards
+//! on each disk.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};

@@ -1,6 +1,7 @@
-//! Reports the *shape* of new stripes, and how many stored stripes are wider. A shape is an erasure
-//! code layout, such as 10+4. A wider shape has more data shards, and survives fewer node losses.
-//! Gateways rewrite wider stripes in the current shape (restriping).
+//! Reports the *shape* of new stripes, and how many stored stripes have a wider shape. A shape is
+//! an erasure code layout, such as 10+4. A wider shape has more data shards, and survives fewer
+//! node losses. Gateways rewrite the wider stripes in the shape of new stripes, which is called
+//! restriping.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
@@ -8,12 +9,12 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::ClusterMap;
 use tenfour_types::Shape;
 
-/// The shapes in use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shapes {
     /// The shape of new stripes.
     pub current: Shape,
-    /// The widest shape that any stripe may have. It determines the cluster's fault tolerance.
+    /// The widest shape that any stored stripe may have. It determines the cluster's fault
+    /// tolerance.
     pub widest: Shape,
     /// Number of stripes that are wider than `current`; `None` if that is not known.
     pub wider_stripe_count: Option<u64>,

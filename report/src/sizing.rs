@@ -3,8 +3,9 @@
 use tenfour_placement::Tolerance;
 use tenfour_types::level::{Level, SHORTENED_STRIPES_LEVEL};
 
-/// Returns one warning for each kind of failure (host, metadata replica) that the cluster cannot
-/// survive. `replica_count` is the number of metadata replicas, if known.
+/// Returns a warning if the cluster cannot survive the loss of a host, and another if it cannot
+/// survive the loss of a metadata replica. `replica_count` is the number of metadata replicas, if
+/// known.
 pub fn fault_tolerance_warnings(
     tolerance: Tolerance,
     replica_count: Option<usize>,

@@ -1,7 +1,8 @@
 //! Disk space usage, and how much of the free space is usable.
 //!
-//! Every node reports its disks' usage to the metadata service. A stripe needs space on many nodes,
-//! so the free space on a few large disks becomes unusable once the other disks are full.
+//! Every node reports its disks' usage to the metadata service. A stripe needs space on many nodes.
+//! Once most disks are full, the free space that remains on a few large disks is therefore
+//! unusable.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
@@ -114,7 +115,8 @@ pub fn free_object_capacity(status: &ClusterStatus) -> FreeObjectCapacity {
     }
 }
 
-/// Returns a disk's free bytes, minus the allowance for unused segment ends.
+/// Returns a disk's free bytes, minus the space that is expected to be wasted at the ends of
+/// segment files.
 fn free_bytes(disk: &DiskStatus) -> u64 {
     let unusable_bytes = disk.capacity_bytes / UNUSABLE_FRACTION_DIVISOR;
     disk.capacity_bytes

@@ -1,5 +1,5 @@
-//! Reports the sizes of the metadata groups, and any group split in progress. A split moves half of
-//! a group's keys to a new group.
+//! Reports the sizes of the metadata Raft groups, and any group split in progress. A split moves
+//! half of a parent group's object keys to a new child group.
 
 use crate::ReportError;
 use serde_json::{Value, json};
@@ -10,8 +10,8 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, In
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Returns the split in progress, and the object count above which a group is split. Returns
-/// defaults if the cluster's feature level does not support splits.
+/// Returns the split in progress, if any, and the object count above which a group is split
+/// automatically. Returns defaults if the cluster's feature level does not support splits.
 pub async fn fetch(metadata: &Metadata) -> Result<SplitStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
         Ok(ClusterResponse::Splits(splits)) => Ok(splits),

@@ -1,4 +1,8 @@
-//! Scans of the stripe table for operators: listing all rows, and counting degraded stripes.
+//! Scans the stripe table for operator tools, to list all stripes or to count the degraded ones.
+//!
+//! The stripe table has one row per erasure-coded stripe, and is divided among the metadata Raft
+//! groups. A shard is *misplaced* if it is not on its assigned disk. The row then has an
+//! *override*, which says where the shard is.
 
 use crate::ReportError;
 use std::time::Duration;
@@ -10,14 +14,14 @@ use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows per query: the most that one response may hold. A full response is at most about 1.5 MB,
-/// well within the message limit of 4 MiB.
+/// Rows per query. This is the maximum that one response may hold. A full response is at most about
+/// 1.5 MB, well within the message limit of 4 MiB.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// Time after which `stored_bytes` stops scanning and returns a partial sum.
 const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns all stripes in id order. After a metadata group split, a stripe may have a row in both
-/// the parent and the child group; such rows are merged by adding their `live_bytes`.
+/// the parent and the child group. Such rows are merged by adding their `live_bytes`.
 pub async fn fetch_all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
@@ -73,7 +77,7 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     Ok(total_bytes)
 }
 
-/// Counts the misplaced shards on `disk_ids`. A shard is misplaced if it is not on its assigned disk.
+/// Counts the misplaced shards that are stored on the disks in `disk_ids`.
 pub async fn count_misplaced_shards(
     metadata: &Metadata,
     disk_ids: &[DiskId],
@@ -221,9 +225,9 @@ impl StripeRedundancy {
         }
     }
 
-    /// Counts the stripes that `build_query` selects, in the given metadata groups. In the result,
-    /// `has_scanned_all_misplaced` means that the pass completed. After an error or a timeout, it
-    /// is false and the counts are partial.
+    /// Scans the stripes that `build_query` selects, in the given metadata groups. Sets
+    /// `has_scanned_all_misplaced` in the result if the pass completes. After an error or a
+    /// timeout, that flag is false and the counts are partial.
     async fn run_pass(
         metadata: &Metadata,
         map: &ClusterMap,

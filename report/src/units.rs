@@ -46,8 +46,8 @@ fn split_number_and_unit(text: &str) -> (&str, String) {
     (number_text.trim_end(), unit.to_ascii_lowercase())
 }
 
-/// Returns the number of bytes in a unit. Units such as `g` and `gb` are powers of 1000, and units
-/// such as `gi` and `gib` are powers of 1024.
+/// Returns the number of bytes in a lower-case unit. Decimal units (`g`, `gb`) are powers of 1000.
+/// Binary units (`gi`, `gib`) are powers of 1024.
 fn bytes_per_unit(unit: &str) -> Option<u64> {
     let prefix = unit.strip_suffix('b').unwrap_or(unit);
     let (letter, base) = match prefix.strip_suffix('i') {
@@ -135,8 +135,8 @@ impl Default for Period {
     }
 }
 
-/// The units used to format a `Period`, with their length in milliseconds, largest first. These
-/// spellings are used because older releases can also parse them.
+/// The units used to format a `Period`, with their length in milliseconds, largest first. Keep
+/// these spellings, because older releases must be able to parse the output.
 const PERIOD_UNITS: [(&str, u64); 4] = [
     ("days", 86_400_000),
     ("h", 3_600_000),

@@ -17,9 +17,9 @@ pub struct BucketUsageReport {
     pub quota: Quota,
 }
 
-/// Returns the usage of all buckets, or only of the bucket named by `name_filter`, sorted by name.
-/// Returns `None` while the metadata groups are still counting their existing objects for the first
-/// time.
+/// Returns the usage of all buckets, sorted by name. If `name_filter` is given, returns only that
+/// bucket. Returns `None` until the metadata service has finished its initial count of existing
+/// objects.
 pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,

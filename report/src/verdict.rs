@@ -1,5 +1,6 @@
-//! Turns the collected [`Health`] of a cluster into a verdict: a severity, a one-sentence summary,
-//! and a list of other findings.
+//! Turns the collected [`Health`] of a cluster into a verdict. Each health check may produce a
+//! *finding*, which is a severity and a message. The worst finding gives the verdict its severity
+//! and its one-sentence summary.
 
 use crate::disks::describe_offline_disks;
 use crate::gateways::{GatewayLease, describe_silent_gateways, gateway_leases};
@@ -14,9 +15,9 @@ use serde_json::{Value, json};
 use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::NodeId;
 
-/// Percentage of free object capacity below which the severity is a warning.
+/// The severity is a warning if less than this percentage of the capacity for objects is free.
 const LOW_SPACE_PERCENT: u64 = 20;
-/// Percentage of free object capacity below which the severity is critical.
+/// The severity is critical if less than this percentage of the capacity for objects is free.
 const CRITICAL_SPACE_PERCENT: u64 = 10;
 
 /// Severity of a finding. The numbers are the values of the metric `tenfour_health_state`.
@@ -26,8 +27,8 @@ pub enum State {
     Ok = 0,
     /// Needs attention within days.
     Warning = 1,
-    /// Needs attention now. Data is unreadable or requests fail, or the cluster is one failure away
-    /// from that.
+    /// Needs attention now. Data is unreadable, requests are failing, or one more failure would
+    /// cause either.
     Critical = 2,
 }
 
@@ -128,8 +129,8 @@ fn join_with_commas<T: ToString>(items: &[T]) -> String {
         .join(", ")
 }
 
-/// Returns the nodes that are marked out, which means that their shards are rebuilt on other nodes.
-/// Such a node stays out until an operator returns it to service or removes it.
+/// Returns the nodes that are marked out. The shards of such a node are rebuilt on other nodes. The
+/// node stays out until an operator returns it to service or removes it.
 fn nodes_marked_out(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes
         .iter()
@@ -390,9 +391,9 @@ fn check_stripe_redundancy(health: &Health) -> Option<Finding> {
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
-    // `shards_left` also counts intact shards that are only being moved to another disk. No shard
-    // is moving while all stripes and placement groups are healthy. Only then does the count mean
-    // missing or damaged shards, so only then is it reported.
+    // Report `shards_left` only while all stripes and placement groups are healthy. The count then
+    // covers only missing or damaged shards. At other times it also includes intact shards that are
+    // being moved to another disk.
     let is_no_shard_moving = health.stripes.degraded_count == 0
         && health.effective_map.healthy_group_count() == health.effective_map.groups.len();
     let shards_left = repair::sum(&health.status).shards_left;

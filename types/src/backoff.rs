@@ -14,8 +14,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff whose upper bound on the delay doubles from `initial_delay` up to
-    /// `max_delay`.
+    /// Creates a backoff. The upper bound on the delay starts at `initial_delay`, and doubles with
+    /// each retry until it reaches `max_delay`.
     pub const fn new(initial_delay: Duration, max_delay: Duration) -> Self {
         Self {
             initial_delay,

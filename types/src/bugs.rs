@@ -1,8 +1,10 @@
 //! Deliberately planted bugs, used to verify that the tests catch them.
 //!
-//! The bugs exist only in builds with the `planted-bugs` feature. At most one bug is enabled at a
-//! time: `TENFOUR_PLANTED_BUG` names it, or a test calls `plant`. In builds without the feature,
-//! [`is_planted`] is the constant `false`, and the buggy code is compiled out.
+//! The bugs exist only in builds with the `planted-bugs` feature. In other builds, [`is_planted`]
+//! is the constant `false`, and the buggy code is compiled out.
+//!
+//! At most one bug is enabled at a time. Select it with the environment variable
+//! `TENFOUR_PLANTED_BUG`, or by calling `plant` in a test.
 
 /// Whether this build includes the planted bugs.
 pub const ARE_COMPILED_IN: bool = cfg!(feature = "planted-bugs");
@@ -16,25 +18,27 @@ pub const RAFT_PANIC_FILE: &str = "inject-raft-panic";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Bug {
-    /// A node acknowledges a write before its group commit is flushed.
+    /// A storage node acknowledges a write before flushing it to disk.
     AckBeforeFsync = 1,
-    /// A new segment's directory entry is not synced.
+    /// A storage node creates a segment file without syncing its directory.
     DirectoryNotFsynced,
     /// Nodes and gateways accept bytes that do not match their digest.
     DigestIgnored,
     /// A metadata replica serves reads without confirming its leadership.
     FollowerRead,
-    /// A retried command is applied again.
+    /// The metadata service applies a retried command a second time.
     NoCommandDeduplication,
-    /// A commit made with a stale cluster map epoch is accepted instead of rejected.
+    /// The metadata service accepts a commit that was made with a stale cluster map epoch.
     NoEpochCheck,
     /// A buffer is reused while a node still has RDMA write access to it.
     BufferReuse,
     /// Garbage collection treats a stripe as abandoned if it is not committed within half a second.
     GcByTimeout,
-    /// Garbage collection may delete a shard from its assigned disk while the stripe's metadata
-    /// still locates the shard on a substitute disk (a placement override). Repair may have just
-    /// verified the deleted shard. It then clears the override, and the shard is lost.
+    /// Garbage collection deletes a shard from its assigned disk because the stripe's metadata
+    /// still points to a substitute disk.
+    ///
+    /// This races with repair. Repair verifies the shard on the assigned disk, and then removes the
+    /// pointer to the substitute. If the shard is deleted in between, it is lost.
     VerifiedCopyNotPinned,
     /// An object's size is subtracted twice from its stripe's live bytes, so the stripe is freed
     /// while other objects still use it.
@@ -53,31 +57,30 @@ pub enum Bug {
     StalePolicy,
     /// Decryption ignores the authentication tag.
     AuthTagIgnored,
-    /// Objects are encrypted in chunks called packages. With this bug, a package's authenticated
-    /// data omits the stripe id.
+    /// An encrypted chunk of an object (a package) omits the stripe id from its authenticated data.
     StripeNotAuthenticated,
-    /// A package's number within its stripe is not authenticated.
+    /// An encrypted chunk omits its index within the stripe from its authenticated data.
     PackageNumberNotAuthenticated,
-    /// The flag that marks the last package is not authenticated.
+    /// An encrypted chunk omits the last-chunk flag from its authenticated data.
     LastPackageFlagNotAuthenticated,
     /// A metadata replica stays in service after the core task of one of its Raft groups has died.
     DeadRaftCoreIgnored,
-    /// A stripe may have fewer than 10 data shards; the omitted shards count as zeros. With this
-    /// bug, a reader also treats a lost data shard as zeros.
+    /// A reader treats a lost data shard as all zeros. That is correct only for shards that were
+    /// never written, in a stripe with fewer than 10 data shards.
     LostShardIsZero,
-    /// A batched lookup leaves no entry in its response for a key that does not exist. Each later
-    /// key is then paired with the wrong object.
+    /// The response to a batched lookup omits the keys that do not exist. Each later key is then
+    /// paired with the wrong object.
     BatchOmitsMissingKeys,
-    /// The gateway reuses the memory of a loaded object for another object while clients still read
-    /// that memory with one-sided RDMA READs.
+    /// The gateway reuses the buffer of an object that it has loaded into memory, while clients
+    /// still read that buffer with one-sided RDMA READs.
     LoadedCopyReused,
     /// An object handle stays open after its user has lost permission to read the object.
     HandleOutlivesPermission,
-    /// In a direct read (from node to client, bypassing the gateway), a node sends a chunk without
-    /// verifying the block CRCs.
+    /// A node skips the CRC check when it sends data directly to a client, bypassing the gateway (a
+    /// direct read).
     DirectReadUnverified,
-    /// In a direct read, a client gives up on a node and requests the chunk from another process.
-    /// It does not first revoke that node's write access to its buffer.
+    /// In a direct read, a client gives up on a node and requests the data from another process.
+    /// The client does not first revoke that node's write access to the buffer.
     DirectGrantNotRevoked,
 }
 

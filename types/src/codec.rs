@@ -1,5 +1,6 @@
-//! The binary encoding: one format version byte followed by postcard. Decoders accept arbitrary
-//! input and never panic.
+//! The binary encoding for data on disk and on the network. A value is encoded as one format
+//! version byte, followed by its `postcard` serialization. Decoders never panic, whatever the
+//! input.
 
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
@@ -10,17 +11,15 @@ pub enum DecodeError {
     /// The data was written by a newer release, or is not in this format.
     #[error("{name}: unsupported format version {found} (this build reads 1 to {newest})")]
     Version {
-        /// Name of the type that was being decoded.
         name: &'static str,
         /// The version byte found.
         found: u8,
-        /// The newest version that can be read.
+        /// The newest version that this build can read.
         newest: u8,
     },
     /// The data is truncated, has trailing bytes, or has a field that is out of range.
     #[error("failed to decode {name}: malformed data")]
     Malformed {
-        /// Name of the type that was being decoded.
         name: &'static str,
     },
 }

@@ -1,12 +1,12 @@
-//! Direct reads: nodes write an object's bytes into the client's memory, when a gateway instructs
-//! them to.
+//! Direct reads, in which storage nodes write an object's bytes straight into the client's memory.
+//! The gateway coordinates the transfer.
 //!
 //! A *chunk* is the part of the requested byte range that lies in one data shard. Each chunk is
 //! transferred separately.
 //!
-//! This module defines the types that the native protocol ([`crate::native`]) and the shard service
-//! ([`crate::shard_service`]) carry for direct reads. `docs/PROTOCOL.md`, section "Direct reads",
-//! describes the message flow.
+//! The types in this module are part of the client protocol ([`crate::native`]) and of the storage
+//! node protocol ([`crate::shard_service`]). `docs/PROTOCOL.md`, section "Direct reads", describes
+//! the message flow.
 
 use crate::shard::{ShardError, ShardRef};
 use crate::{NodeId, Remote, Wire};
@@ -18,14 +18,14 @@ use std::time::Duration;
 pub const DC_WRITE_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a node aborts a write to a DC target.
 pub const DC_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of endpoints of one node that a gateway passes on to a client.
+/// Maximum number of endpoints per node that a gateway lists for a client.
 pub const NODE_ENDPOINTS_MAX: usize = 16;
 
 const TICKET_KEY_DERIVATION_CONTEXT: &str = "tenfour direct read ticket v1";
 
 /// A credential that lets a client connect to nodes for direct reads. The client cannot send
-/// requests on such a connection. It only receives the chunks that a gateway requests for the
-/// ticket's session.
+/// requests on such a connection. It only receives the chunks that a gateway tells the node to send
+/// to this session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DirectReadTicket {
     /// Random id of the client's session with its gateway.
@@ -68,7 +68,8 @@ impl DirectReadTicket {
 pub struct NodeAdmission {
     pub node: NodeId,
     /// Random id of the connection. The client sends this id to the gateway in an authenticated
-    /// message, so an attacker who merely replays the ticket receives no data.
+    /// message, and chunks are delivered only on that connection. An attacker who replays the
+    /// ticket therefore receives no data.
     pub connection_id: u64,
 }
 
@@ -126,8 +127,7 @@ pub struct ChunkDelivery {
     pub shard: ShardRef,
     /// Length of the shard's whole payload.
     pub shard_bytes: u32,
-    /// Offset of the chunk in the payload. Unlike the offset of a shard fetch, it need not be
-    /// aligned to a CRC block.
+    /// Offset of the chunk in the shard's payload. It need not be aligned to a CRC block.
     pub offset: u32,
     pub bytes: u32,
     pub destination: Destination,
@@ -144,9 +144,9 @@ pub enum Destination {
         connection_id: u64,
         remote: Remote,
     },
-    /// Memory that is reached through a DC target. Its remote key cannot be revoked, so the node
-    /// first reports to the gateway that the chunk is ready, and writes only after receiving
-    /// [`crate::shard_service::ToNode::StartWrite`].
+    /// Memory behind a dynamically connected (DC) RDMA target. Write access to this memory cannot
+    /// be revoked. The node therefore first tells the gateway that the chunk is ready, and writes
+    /// only after receiving [`crate::shard_service::ToNode::StartWrite`].
     DcTarget(DcMemory),
 }
 

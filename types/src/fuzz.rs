@@ -117,7 +117,7 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
     is_token | is_connect_request | is_connect_response | is_prepare_request | is_ready_request
 }
 
-/// Fuzzes the decoders of manifests and stripe rows.
+/// Fuzzes the decoders of object manifests and stripe metadata ([`StripeRow`]).
 pub fn rows(bytes: &[u8]) -> bool {
     decodes_and_round_trips::<Manifest>(bytes) | decodes_and_round_trips::<StripeRow>(bytes)
 }

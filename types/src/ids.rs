@@ -42,7 +42,7 @@ number_id!(
     MetaGroupId(u16), "mg"
 );
 number_id!(
-    /// The version of the cluster map.
+    /// A version number of the cluster map.
     Epoch(u64), "e"
 );
 number_id!(
@@ -55,9 +55,9 @@ number_id!(
     BucketId(u64), "b"
 );
 number_id!(
-    /// The version of the configuration (buckets and users) that requests are authorized against.
-    /// Each new version is committed in metadata group 0. Every other metadata group then learns of
-    /// it through an entry in its own Raft log.
+    /// A version number of the configuration (buckets and users) that requests are authorized
+    /// against. Metadata group 0 commits each new version first. It then forwards the version to
+    /// the other groups, which append it to their own Raft logs.
     ConfigVersion(u64), "c"
 );
 
@@ -129,7 +129,7 @@ impl fmt::Debug for ShardIndex {
 /// a counter within that lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StripeId {
-    /// The metadata group that first stored the stripe's row (its entry in the stripe table).
+    /// The metadata group that first stored the stripe's metadata (its row in the stripe table).
     pub meta_group: MetaGroupId,
     /// The lease of the gateway that wrote the stripe. Only the low 48 bits are stored.
     pub lease: LeaseId,
@@ -148,8 +148,8 @@ impl StripeId {
     pub const BYTES: usize = 16;
 
     /// Whether the stripe belongs to a metadata backup. A backup stripe has no row in the stripe
-    /// table, so it can be found only by scanning the disks. It is deleted only when its backup
-    /// expires; garbage collection, repair and stripe table checks ignore it.
+    /// table, so it can be found only by scanning the disks. Garbage collection, repair and
+    /// consistency checks ignore it. It is deleted only when its backup expires.
     pub fn is_backup(self) -> bool {
         self.meta_group == MetaGroupId::BACKUP_STRIPES
     }
@@ -190,7 +190,7 @@ impl fmt::Debug for StripeId {
     }
 }
 
-/// A command's unique id, used to deduplicate retries: the sender's lease and a counter.
+/// The unique id of a metadata command, used to deduplicate retries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CommandId {
     /// The sender's lease.

@@ -10,16 +10,18 @@
 //! into level 4.
 //!
 //! **To add a metadata command or query**, append the new variant to its enum. [`VariantCounts`]
-//! records how many variants each released level has, and any further variant belongs to the newest
-//! level. Metadata clients do not send a variant until the cluster has reached the variant's level.
-//! At each release, record the variant counts here and start the next level.
+//! records how many variants the enum had at each released level. Variants beyond the last count
+//! belong to the newest level. Metadata clients do not send a variant until the cluster has reached
+//! its level.
 //!
-//! A new *field* needs a new format version (`crate::Wire`). The writer must choose the format
-//! version from the cluster's level.
+//! **At each release**, record the variant counts here and start the next level.
 //!
-//! Messages to nodes are not gated by level automatically. Before sending a newer message, such as
-//! [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch), the sender must check the
-//! cluster's level.
+//! **To add a field**, introduce a new format version (`crate::Wire`). The writer must choose the
+//! format version according to the cluster's level.
+//!
+//! **To add a message to storage nodes**, make the sender check the cluster's level, because there
+//! is no automatic check. [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch) is
+//! an example.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -42,8 +44,8 @@ impl Level {
         Self(PROCESS_MAX_LEVEL.load(Ordering::Relaxed))
     }
 
-    /// Sets the newest level that this process supports to `self`, so that the process behaves like
-    /// an older release.
+    /// Caps this process's supported level at `self`, so that the process behaves like an older
+    /// release.
     pub fn set_process_max(self) {
         PROCESS_MAX_LEVEL.store(
             self.0.clamp(Self::FIRST.0, Self::NEWEST.0),
@@ -75,8 +77,8 @@ pub const HOST_NAMES_LEVEL: Level = Level(3);
 /// ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
 pub const VERIFY_AT_READER_LEVEL: Level = Level(3);
 
-/// From this level on, the node that will store a lost shard may ask another node to reconstruct it
-/// ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
+/// From this level on, a node that has to replace a lost shard may ask another node to reconstruct
+/// that shard ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
 pub const REMOTE_RECONSTRUCTION_LEVEL: Level = Level(3);
 
 /// From this level on, object versions can have attributes (such as tags) and buckets may be
@@ -113,29 +115,28 @@ pub const STORED_TOPOLOGY_LEVEL: Level = Level(4);
 /// From this level on, the data of a plaintext object version can be replaced by an encrypted copy.
 pub const ENCRYPT_IN_PLACE_LEVEL: Level = Level(4);
 
-/// From this level on, the configuration (buckets, users and their settings) need not fit into one
-/// message. The configuration is distributed entry by entry, and each bucket owner has a separate
-/// size limit.
+/// From this level on, the configuration (buckets, users and their settings) is distributed entry
+/// by entry, and need not fit into one message. Each bucket owner has a separate size limit.
 pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 
 /// From this level on, stripes may have fewer than 10 data shards ([`Shape`](crate::Shape)).
-/// Writers need not check this level, because below it the cluster map allows only 10+4.
+/// Writers need not check the level. At lower levels, the cluster map allows only 10+4 stripes.
 pub const SHORTENED_STRIPES_LEVEL: Level = Level(4);
 
 /// From this level on, a gateway may look up many objects with one query, and fetch from many
 /// shards with one message ([`ToNode::FetchMany`](crate::shard_service::ToNode::FetchMany)).
 pub const BATCHED_READS_LEVEL: Level = Level(4);
 
-/// From this level on, buckets may be replicated to or imported from other S3 stores, and object
-/// versions may keep the ids that such a store assigned ([`ForeignId`](crate::ForeignId)).
+/// From this level on, buckets may be replicated to or imported from other S3 stores. An object
+/// version may keep the version id that the other store assigned ([`ForeignId`](crate::ForeignId)).
 pub const REMOTE_STORES_LEVEL: Level = Level(4);
 
 /// From this level on, gateways may instruct nodes to write directly to clients
 /// ([`crate::direct`]).
 pub const DIRECT_READS_LEVEL: Level = Level(4);
 
-/// From this level on, a split divides the parent group's quota shares even if the usage of the
-/// moving keys is unknown.
+/// From this level on, splitting a metadata group also splits its share of each quota. This happens
+/// even if it is unknown how much the keys that move to the new group use.
 pub const SPLIT_SHARES_LEVEL: Level = Level(4);
 
 /// The number of variants of a serialized enum at each released feature level, starting with
@@ -147,7 +148,7 @@ pub struct VariantCounts(&'static [u32]);
 pub const CLUSTER_COMMAND_COUNTS: VariantCounts = VariantCounts(&[15, 27, 44]);
 /// Queries of metadata group 0.
 pub const CLUSTER_QUERY_COUNTS: VariantCounts = VariantCounts(&[4, 11, 18]);
-/// Commands of the other metadata groups, which hold the object index.
+/// Commands of the other metadata groups, which hold the object metadata (the object index).
 pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21]);
 /// Queries of the metadata groups that hold the object index.
 pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22]);

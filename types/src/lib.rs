@@ -1,5 +1,5 @@
-//! The shared types of tenfour: ids, names, manifests, stripe rows, the shard record, the shard
-//! service's messages, and limits.
+//! Types that all tenfour crates share: ids, names, object and stripe metadata, the on-disk shard
+//! format, protocol messages and limits.
 //!
 //! Start with [`Manifest`], which describes an object version, and [`StripeRow`], which locates a
 //! stripe's shards. [`record`] defines a shard's layout on disk. [`shard_service`] is the protocol

@@ -1,14 +1,15 @@
 //! Limits shared by several files: sizes, counts, depths and timeouts.
 //!
-//! Every queue, buffer, retry and wait must have a limit, either here or at the top of the only
-//! file that uses it. Changing a number marked *stored* changes the on-disk format and needs a new
-//! format version.
+//! Every queue, buffer, retry and wait must have a limit. A limit that only one file uses is
+//! defined at the top of that file instead of here.
+//!
+//! Numbers marked *stored* are part of the on-disk format. Changing one needs a new format version.
 
-/// Data shards of a stripe (*stored*).
+/// Number of data shards per stripe (*stored*).
 pub const DATA_SHARDS: usize = 10;
-/// Parity shards of a stripe (*stored*).
+/// Number of parity shards per stripe (*stored*).
 pub const PARITY_SHARDS: usize = 4;
-/// All shards of a stripe (*stored*).
+/// Total number of shards per stripe (*stored*).
 pub const TOTAL_SHARDS: usize = DATA_SHARDS + PARITY_SHARDS;
 
 /// Largest payload of one shard, bytes (*stored*).
@@ -22,16 +23,15 @@ pub const SHARD_BYTES_MIN: usize = 3904;
 pub const SHARD_ALIGN_BYTES: usize = 64;
 /// Largest number of object bytes in one stripe.
 pub const STRIPE_DATA_BYTES_MAX: usize = DATA_SHARDS * SHARD_BYTES_MAX;
-/// A shard's payload carries one CRC per block of this many bytes (*stored*); the last block may be
-/// shorter.
+/// Number of payload bytes that one CRC covers (*stored*). A shard's last CRC block may be shorter.
 pub const CRC_BLOCK_BYTES: usize = 16 << 10;
 /// Maximum number of CRC blocks per shard.
 pub const CRC_BLOCKS_MAX: usize = SHARD_BYTES_MAX / CRC_BLOCK_BYTES;
 /// Length of the digest (truncated BLAKE3) of a shard, a manifest or a message, bytes (*stored*).
 pub const DIGEST_BYTES: usize = 16;
 
-/// Alignment of the start and end of a shard record on disk, bytes (*stored*). Satisfies `O_DIRECT`
-/// on every device.
+/// Alignment of the start and end of a shard on disk, bytes (*stored*). Satisfies `O_DIRECT` on
+/// every device.
 pub const RECORD_ALIGN_BYTES: usize = 4096;
 
 /// Longest object key, bytes of UTF-8 (the S3 limit).
@@ -51,7 +51,8 @@ pub const PARTS_MAX: u32 = 10_000;
 pub const PART_BYTES_MIN: u64 = 5 << 20;
 /// Maximum number of keys per LIST page or multi-delete (the S3 limit).
 pub const LIST_KEYS_MAX: usize = 1000;
-/// Longest access key id, bytes. The limit comes from the native protocol's login message.
+/// Longest access key id, bytes. The limit comes from the login message of the native RDMA
+/// protocol.
 pub const ACCESS_KEY_BYTES_MAX: usize = 128;
 /// Maximum buckets per user. From feature level 4 on, a bucket quota replaces this limit.
 pub const BUCKETS_PER_USER_MAX: usize = 1000;
@@ -61,14 +62,13 @@ pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 
 // Metadata replicas enforce the next six limits when they apply a Raft command. All replicas must
 // agree on the outcome, so changing one of these limits needs a new feature level.
-/// Maximum total number of buckets, bucket settings, access keys and identity documents in a
-/// cluster.
+/// Maximum total number of buckets, bucket settings, access keys and IAM documents in a cluster.
 pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
 /// Number of configuration versions kept in the change log of buckets and users. A process whose
 /// cached configuration is older than the log reloads the whole configuration.
 pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
-/// Maximum size of one bucket's lifecycle, notification, CORS and tag settings, bytes. Each
-/// settings document has to fit into one Raft entry.
+/// Maximum combined size of one bucket's lifecycle, notification, CORS and tag settings, bytes. The
+/// limit ensures that each settings document fits into one Raft entry.
 pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
 /// Bytes of settings per bucket that do not count against [`OWNER_SETTINGS_BYTES_MAX`].
 pub const BUCKET_SETTINGS_EXEMPT_BYTES: usize = 16 << 10;
@@ -81,13 +81,14 @@ pub const ROOT_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 
 /// Largest Raft entry, bytes.
 pub const RAFT_ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Largest value in the sled database, bytes. sled stores values above a quarter of its segment
-/// size in separate files and never syncs those files, so a crash could lose a larger value.
+/// Largest value in the sled database, bytes. sled stores a value in a separate file if it exceeds
+/// a quarter of sled's segment size. Those files are never synced, so a crash could lose such a
+/// value.
 pub const SLED_VALUE_BYTES_MAX: usize = 16 << 10;
 /// Number of key slots (*stored*). Object keys hash to slots, and each slot is assigned to a
 /// metadata group.
 pub const KEY_SLOTS: u16 = 1024;
-/// Largest message of the metadata service, bytes. The limit does not apply to shard service
+/// Largest message of the metadata service, bytes. The limit does not apply to storage node
 /// messages, which are RDMA SENDs of at most 16 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Largest response of metadata group 0 (the cluster state), bytes, for clients that support
@@ -95,8 +96,8 @@ pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// cluster map and the status report grow with the cluster.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Default number of staging slots (buffers that each receive one shard) that a node grants each
-/// peer, memory permitting.
+/// Default number of staging slots that a node grants to each peer, if it has enough memory. A
+/// staging slot is a buffer that receives one shard.
 pub const STAGING_SLOTS_PER_PEER: u16 = 16;
 
 /// Time without a heartbeat after which a node is marked suspect, milliseconds.

@@ -3,10 +3,11 @@
 use crate::{Checksum, CommandId, ETag, Headers, StripeId, UploadId, Wire};
 use serde::{Deserialize, Serialize};
 
-/// One immutable object version. A PUT takes effect when its manifest is committed.
+/// One immutable object version. A PUT takes effect when the metadata service commits its manifest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The id of the command that committed the manifest. It also identifies the object version.
+    /// The id of the metadata command that committed the manifest. It also identifies the object
+    /// version.
     pub version: CommandId,
     /// Object size in bytes.
     pub size: u64,
@@ -45,10 +46,10 @@ impl Wire for Manifest {
 /// The location of an object's bytes, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Body {
-    /// Ranges of stripes; none for an empty object.
+    /// The byte ranges of stripes that hold the object. Empty for an empty object.
     Extents(Vec<Extent>),
-    /// The parts of a multipart upload. Each part's extents are stored in the parts table, not in
-    /// the manifest.
+    /// The parts of a multipart upload. The metadata service stores each part's extents separately,
+    /// in its parts table.
     Parts {
         upload: UploadId,
         /// The parts listed in `CompleteMultipartUpload`, in ascending order.
@@ -65,10 +66,10 @@ pub struct Extent {
     pub bytes: u32,
 }
 
-/// One part of a completed upload.
+/// A reference to one part of a completed multipart upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartRef {
-    /// 1 to 10,000.
+    /// The S3 part number, from 1 to 10,000.
     pub number: u32,
     /// The command that committed the part. Distinguishes repeated uploads of the same part number.
     pub version: CommandId,

@@ -90,7 +90,7 @@ impl HistogramSnapshot {
     }
 
     /// Returns the samples recorded since the `baseline` snapshot. If the sample count has
-    /// decreased, the process has restarted, so all samples are returned.
+    /// decreased, assumes that the process has restarted and returns all samples.
     pub fn since(&self, baseline: &Self) -> Self {
         if self.count() < baseline.count() {
             return self.clone();

@@ -99,8 +99,8 @@ macro_rules! impl_name_traits {
 impl_name_traits!(BucketName);
 impl_name_traits!(ObjectKey);
 
-/// An S3 entity tag: the MD5 of the object's data. For a multipart object, it is the MD5 of the
-/// parts' MD5s, followed by the part count.
+/// An S3 entity tag: the MD5 of the object's data. The ETag of a multipart object has two
+/// components, the MD5 of the parts' MD5s and the part count.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ETag {
     pub md5: [u8; 16],
@@ -163,8 +163,8 @@ pub struct Checksum {
     pub parts: Option<u32>,
 }
 
-/// The headers stored with an object, in their original order and with lower-case names: standard
-/// headers (`content-type`, `cache-control`, …) and user metadata (`x-amz-meta-…`).
+/// The standard headers (`content-type`, `cache-control`, …) and user metadata (`x-amz-meta-…`)
+/// stored with an object. The headers keep their original order. Their names are in lower case.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Headers(pub Vec<(String, String)>);
 

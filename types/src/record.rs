@@ -32,7 +32,7 @@ use crate::{Digest, DiskId, Epoch, ShardIndex, StripeId};
 
 /// Length of the [`RecordStamp`], which the storing node writes at the start of a record.
 pub const STAMP_BYTES: usize = 64;
-/// Offset of the block table.
+/// Offset of the block table, which holds one CRC for each block of the payload.
 pub const BLOCK_TABLE_OFFSET: usize = 128;
 /// Maximum size of a record.
 pub const RECORD_BYTES_MAX: usize = record_bytes(SHARD_BYTES_MAX);
@@ -54,12 +54,11 @@ pub const fn record_bytes(payload_bytes: usize) -> usize {
     (payload_offset_bytes(payload_bytes) + payload_bytes).next_multiple_of(RECORD_ALIGN_BYTES)
 }
 
-/// The part of a record's metadata that the sender writes when it erasure-codes the stripe.
+/// Identifies the shard in a record. The sender writes the header when it erasure-codes the stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardHeader {
     pub stripe: StripeId,
     pub index: ShardIndex,
-    /// Payload length.
     pub payload_bytes: u32,
     /// The epoch of the cluster map from which `disk` was chosen.
     pub epoch: Epoch,
@@ -106,9 +105,8 @@ impl ShardHeader {
     /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly
     /// [`payload_offset_bytes`] long.
     ///
-    /// `crc64` must compute CRC-64/NVME; the caller supplies it because this crate has no bulk
-    /// checksum code. Returns `false`, leaving `out` unspecified, if the length of `out` or
-    /// `block_crcs` does not match the payload length.
+    /// `crc64` must compute CRC-64/NVME. Returns `false` if the length of `out` or `block_crcs`
+    /// does not match the payload length. The contents of `out` are then unspecified.
     #[must_use]
     pub fn write(&self, block_crcs: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
         let payload_len = self.payload_bytes as usize;
@@ -269,8 +267,8 @@ impl RecordStamp {
     /// Whether the stamp says that the record was written at `offset` in its segment. A mismatch
     /// reveals a misdirected write.
     ///
-    /// A stored offset of 0 is always accepted, because older releases always stored 0. No record
-    /// can start at offset 0, so the value is unambiguous.
+    /// Older releases stored 0 instead of the offset, so a stored 0 matches any `offset`. No record
+    /// really starts at offset 0.
     pub fn matches_offset(&self, offset: u32) -> bool {
         self.offset == offset || self.offset == 0
     }

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A range of a peer's registered memory, with the remote key that grants access to exactly this
-/// range.
+/// A range of a peer's registered RDMA memory. The remote key grants access to exactly this range.
 ///
 /// The key is valid only on the connection on which it was granted, and only for the granted
 /// operation (RDMA READ or WRITE). It stops working when the grant is revoked or expires.
@@ -12,7 +11,7 @@ pub struct Remote {
     /// Start of the range, in the granting side's address space.
     pub address: u64,
     pub bytes: u32,
-    /// The remote key: random, one per grant.
+    /// The remote key. Each grant has its own random key.
     pub key: u64,
 }
 

@@ -13,15 +13,17 @@ use crate::record::record_bytes;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// The fixed cost of writing one shard (a message, a flush and an entry in the disk's index),
-/// expressed as bytes of disk space. [`Shape::cheapest`] accepts up to this much extra disk space
-/// to write one shard fewer.
+/// The fixed cost of writing one shard, expressed as bytes of disk space. Each write costs a
+/// message, a flush and an entry in the disk's index. [`Shape::cheapest`] accepts up to this much
+/// extra disk space to write one shard fewer.
 ///
-/// The value must be below 16 KiB, so that a 4 KiB object is stored as 2+4 (24 KiB). As 1+4 it
-/// takes 40 KiB, because each shard and its header then need two disk blocks.
+/// The value must be below 16 KiB, so that a 4 KiB object is stored as 2+4 and not as 1+4. As 2+4
+/// it takes 24 KiB. As 1+4 it takes 40 KiB, because each shard with its header then needs two disk
+/// blocks.
 const WRITE_COST_BYTES: usize = 12 << 10;
 
-/// The number of data shards that a stripe stores, from 1 to 10. Wider shapes compare as greater.
+/// The number of data shards that a stripe stores, from 1 to 10. A shape with more data shards is
+/// *wider*, and compares as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Shape(u8);
 

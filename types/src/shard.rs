@@ -1,5 +1,5 @@
-//! Shard references and shard errors. They have their own module because both the shard service
-//! protocol and direct reads (from node to client) use them.
+//! Shard references and shard errors, shared by the storage node protocol and by direct reads (from
+//! node to client).
 
 use crate::{Digest, DiskId, ShardIndex, StripeId};
 use serde::{Deserialize, Serialize};
@@ -11,24 +11,24 @@ pub struct ShardRef {
     pub index: ShardIndex,
     /// The disk that should hold the shard.
     pub disk: DiskId,
-    /// Distinguishes different contents under the same stripe and index.
+    /// Distinguishes shards that have the same stripe and index but different contents.
     pub digest: Digest,
 }
 
 /// Why a shard could not be stored or fetched.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ShardError {
-    /// The request, or the shard record sent with it, violates the protocol.
+    /// The request, or the shard sent with it, violates the protocol.
     #[error("malformed shard request")]
     Malformed,
-    /// The received data does not match its header.
+    /// The received shard's data does not match the checksums in its header.
     #[error("the received shard does not match its checksums")]
     ChecksumMismatch,
     /// The disk is not on this node.
     #[error("the requested disk is not on this node")]
     UnknownDisk,
-    /// The disk was taken out of service after an error (failed flush, lost directory), or is being
-    /// closed.
+    /// The disk is being closed, or was taken out of service after an error such as a failed flush
+    /// or a missing directory.
     #[error("the disk is out of service")]
     DiskOutOfService,
     /// No space on the disk.

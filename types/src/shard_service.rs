@@ -1,31 +1,32 @@
-//! The shard service protocol, which a storage node serves over the RDMA transport (the fabric).
-//! Its client is a gateway, or another node that is repairing shards.
+//! The shard service protocol, which a storage node serves over RDMA. Its client is a gateway, or
+//! another node that is repairing shards. A *grant* gives the peer RDMA access to a range of
+//! memory.
 //!
 //! **Storing a shard** takes one round trip and no request message. The node grants the client
-//! write access to staging slots in advance; each slot is a buffer for one shard. The client
-//! RDMA-WRITEs a shard record ([`crate::record`], without its trailing padding) to the start of a
-//! slot, with the slot index as immediate data. The node revokes the grant, then verifies and
-//! persists the record. Only then does it respond with [`FromNode::Stored`] and the slot's next
-//! grant.
+//! write access to several staging slots in advance. Each slot is a buffer for one shard. The
+//! client RDMA-WRITEs a shard record ([`crate::record`]) to the start of a slot, with the slot
+//! index as immediate data. The record's trailing padding is not sent. The node revokes the grant,
+//! then verifies and persists the record. Only then does it respond with [`FromNode::Stored`] and
+//! the slot's next grant.
 //!
 //! **Fetching** takes one request, which grants a range of client memory. The node RDMA-WRITEs the
-//! requested blocks into that range, then responds with [`FromNode::Fetched`] and the shard's block
-//! table (one CRC per block). The client verifies the table against the shard's expected digest.
-//! With [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested
-//! with [`ToNode::Reconstruct`], and delivered in the same way.
+//! requested blocks into that range. It then responds with [`FromNode::Fetched`] and the shard's
+//! block table, which holds one CRC per block. The client verifies the table against the shard's
+//! expected digest. With [`ToNode::FetchUnverified`], the node leaves the CRC check of the blocks
+//! to the client. A lost shard is requested with [`ToNode::Reconstruct`], and delivered like a
+//! fetched one.
 //!
 //! **Direct reads** ([`crate::direct`]): a gateway instructs a node to write a range of a shard to
 //! an external S3 client ([`ToNode::Deliver`]).
 //!
-//! **Restoring lost metadata** from the backups on the nodes' disks needs only listing
-//! ([`ToNode::ListCopies`]) and fetching. Without metadata, the restore tool does not know which
-//! node is at an address, or what that node stores. It therefore connects with
-//! [`Hello::to_any_node`] and asks the node. One node's address is enough to find the others
-//! ([`ToNode::Topology`]).
+//! **Restoring lost metadata** reads the backups on the nodes' disks, using only
+//! [`ToNode::ListCopies`] and fetches. Without metadata, the restore tool does not know which node
+//! is at an address. It therefore connects with [`Hello::to_any_node`], and learns the id from the
+//! node. One node's address is enough to find the others ([`ToNode::Topology`]).
 //!
-//! The client sends [`Hello`] as the private data of its connection request. Messages in both
-//! directions are limited to the fabric's largest SEND (16 KiB), and writes to the node are limited
-//! to the granted slots.
+//! The client sends [`Hello`] as the private data of its connection request. A message in either
+//! direction must fit into one RDMA SEND (16 KiB). The client can write only to the slots that it
+//! was granted.
 
 pub use crate::shard::{ShardError, ShardRef};
 
@@ -63,8 +64,8 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Creates a hello that any node of the cluster accepts. It is used by a metadata restore,
-    /// which does not know the node ids. The node's response contains its id.
+    /// Creates a hello that any node of the cluster accepts. The metadata restore tool uses it,
+    /// because the tool does not know the node ids. The node responds with its id.
     pub fn to_any_node(cluster: ClusterId) -> Self {
         Self {
             cluster,
@@ -83,7 +84,8 @@ impl Wire for Hello {
     const NAME: &'static str = "shard service hello";
     const VERSION: u8 = 2;
 
-    /// The version byte encodes `will_store`: 1 if it is set, and 2 if not.
+    /// Stores `will_store` in the format version byte: version 1 means true, and version 2 means
+    /// false.
     fn to_bytes(&self) -> Vec<u8> {
         let version = if self.will_store { 1 } else { 2 };
         postcard::to_extend(&(self.cluster, self.node), vec![version]).unwrap_or_default()
@@ -136,8 +138,8 @@ pub enum ToNode {
         /// Echoed in the response.
         request_id: u32,
     },
-    /// Like `Fetch`, but includes the epoch of the sender's cluster map, so that the node can
-    /// distinguish a moved shard from a missing one.
+    /// Like `Fetch`, but includes the epoch of the sender's cluster map. The epoch lets the node
+    /// distinguish a shard that has moved from one that is missing.
     FetchAtEpoch {
         epoch: Epoch,
         /// Echoed in the response.
@@ -150,9 +152,9 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         destination: Remote,
     },
-    /// Like `FetchAtEpoch`, but the sender verifies the block CRCs. The node checks the header and
-    /// block table, and checks the blocks only if the shard is marked as damaged. If the sender
-    /// finds a mismatch, it sends `Verify` for the shard.
+    /// Like `FetchAtEpoch`, but the sender verifies the block CRCs. The node still checks the
+    /// header and the block table. It checks the blocks only if the shard is already marked as
+    /// damaged. If the sender finds a mismatch, it sends `Verify` for the shard.
     FetchUnverified {
         /// Epoch of the sender's cluster map.
         epoch: Epoch,
@@ -287,14 +289,14 @@ pub enum FromNode {
         /// In request order.
         results: Vec<Result<ShardChecksums, ShardError>>,
     },
-    /// Response to `ClientAccess`.
+    /// Response to [`ToNode::ClientAccess`].
     ClientAccess {
         request_id: u32,
         access: DirectReadSupport,
     },
-    /// Response to `Deliver` and `StartWrite`, with the chunk's digest. On success, the chunk is in
-    /// the client's memory. The exception is a `Deliver` to a dynamically connected (DC) target:
-    /// success then means only that the node is ready to write the chunk on `StartWrite`.
+    /// Response to `Deliver` and `StartWrite`, with the chunk's digest. Success normally means that
+    /// the chunk is in the client's memory. For a `Deliver` to a dynamically connected (DC) target,
+    /// it means only that the node is ready for `StartWrite`.
     Delivered {
         request_id: u32,
         result: Result<[u8; 32], DeliveryError>,
@@ -322,17 +324,17 @@ impl FromNode {
     }
 }
 
-/// The addresses of all nodes and metadata replicas, as one node last saw them. Used only to
-/// restore lost metadata, because the configuration files may be out of date by then.
+/// The addresses of all nodes and metadata replicas, as one node last saw them. Used only when
+/// restoring lost metadata, for which the addresses in the configuration files may be out of date.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Topology {
-    /// When the node first saw this topology, in milliseconds since the Unix epoch. Used to find
-    /// the newest topology. Cluster map epochs cannot serve that purpose, because a restore rewinds
-    /// them.
+    /// When the node first saw this topology, in milliseconds since the Unix epoch. A restore uses
+    /// this time to pick the newest topology. Cluster map epochs would not work, because an earlier
+    /// restore may have rewound them.
     pub first_seen_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
-    /// The Raft members of metadata group 0, by replica id.
+    /// The addresses of the Raft members of metadata group 0, by replica id.
     pub replicas: BTreeMap<u64, HostPort>,
 }
 
@@ -353,7 +355,7 @@ pub struct CopyKey {
 pub struct ShardCopyPage {
     /// Keys in order, each with its shard's payload length. May be empty even if more pages follow.
     pub entries: Vec<(CopyKey, u32)>,
-    /// `None` on the last page.
+    /// The `after` value for the next request. `None` on the last page.
     pub next: Option<CopyKey>,
 }
 
@@ -379,7 +381,8 @@ pub struct DiskStatus {
     /// Total capacity for shards, in bytes. Less than the disk's nominal capacity if its file
     /// system currently has too little free space.
     pub capacity_bytes: u64,
-    /// Number of flushes (`fdatasync`) since startup; a group commit counts once.
+    /// Number of flushes (`fdatasync`) since startup. A flush that covers several writes counts
+    /// once.
     pub flushes: u64,
 }
 

@@ -54,8 +54,8 @@ impl<K, V> Clone for Slot<K, V> {
 }
 
 impl<K, V> Slot<K, V> {
-    /// Packs `slots` into tree nodes, and returns the parent's slot for each node. Builds one node,
-    /// or two if `slots` is too long for one, or none if `slots` is empty.
+    /// Packs `slots` into tree nodes, and returns one slot per node for insertion into the parent.
+    /// Normally builds one node. Builds two if `slots` is too long, and none if it is empty.
     fn into_parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
         let upper_half = if slots.len() > NODE_SLOTS_MAX {
             slots.split_off(slots.len() / 2)
@@ -90,8 +90,9 @@ fn find_slot_index<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: 
         .saturating_sub(1)
 }
 
-/// Restores the B-tree invariants after the child at `child_index` has changed. Updates the child's key
-/// in `slots`, splits an oversized child, or merges an undersized child with a sibling.
+/// Restores the B-tree invariants after the child at `child_index` has changed. Splits the child if
+/// it is too large, and merges it with a sibling if it is too small. Otherwise only updates its key
+/// in `slots`.
 fn rebalance_child<K, V>(slots: &mut Vec<Slot<K, V>>, child_index: usize) {
     let Slot {
         key,

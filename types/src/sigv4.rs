@@ -36,7 +36,7 @@ impl SigningKey {
         parts.fold(date_key, |key, part| Self(key.sign(part.as_bytes()).into()))
     }
 
-    /// Returns the HMAC-SHA256 of `text` under this key.
+    /// Returns the HMAC-SHA256 of `text`, keyed with this signing key.
     pub fn sign(&self, text: &[u8]) -> [u8; 32] {
         hmac_sha256(&*self.0, text)
     }

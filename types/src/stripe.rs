@@ -1,4 +1,5 @@
-//! Rows of the stripe table: the locations and digests of a stripe's shards.
+//! Stripe metadata. The metadata service stores one row per stripe in its stripe table. The row
+//! gives the locations and digests of the stripe's shards.
 
 use crate::limits::TOTAL_SHARDS;
 use crate::{Digest, DiskId, Epoch, PlacementGroupId, Shape, ShardIndex, StripeId, Wire};
@@ -17,8 +18,8 @@ pub struct PlacementOverride {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripeRow {
     pub id: StripeId,
-    /// The stripe's placement group. Shard *i* is on the group's *i*-th disk, unless `overrides`
-    /// has an entry for that shard.
+    /// The stripe's placement group, which is an ordered list of disks. Shard *i* is on the *i*-th
+    /// disk, unless `overrides` has an entry for that shard.
     pub group: PlacementGroupId,
     /// The epoch of the cluster map when the stripe was written.
     pub epoch: Epoch,
@@ -34,13 +35,13 @@ pub struct StripeRow {
 }
 
 impl StripeRow {
-    /// Placeholder digest for a data shard that the stripe omits, because the stripe has fewer than
-    /// 10 data shards. The placeholder is part of the on-disk format from feature level 4 on. No
-    /// real digest has this value, so rows written at earlier levels are read as 10+4 stripes.
+    /// Placeholder digest for each data shard that is omitted from a stripe with fewer than 10 data
+    /// shards. It is part of the on-disk format from feature level 4 on. No real digest has this
+    /// value, so older rows are correctly read as 10+4 stripes.
     pub const OMITTED_DIGEST: Digest = Digest(*b"shard not stored");
 
-    /// Returns the stripe's shape: the number of data shards that it stores. These are the shards
-    /// before the first omitted one.
+    /// Returns the stripe's shape, which is the number of data shards that it stores. Counts the
+    /// digests before the first `OMITTED_DIGEST`.
     pub fn shape(&self) -> Shape {
         let is_next_shard_omitted =
             |shape: &Shape| self.digests.get(shape.data_shards()) == Some(&Self::OMITTED_DIGEST);
@@ -48,7 +49,7 @@ impl StripeRow {
             .find(is_next_shard_omitted)
             .unwrap_or(Shape::FULL)
     }
-    /// Whether the digests, the length and the overrides are all consistent with one shape.
+    /// Whether `digests`, `data_bytes` and `overrides` are all consistent with the stripe's shape.
     pub fn is_well_formed(&self) -> bool {
         let shape = self.shape();
         (1..=shape.data_bytes_max()).contains(&(self.data_bytes as usize))
@@ -69,8 +70,7 @@ impl StripeRow {
     pub fn disk_bytes(&self) -> usize {
         self.shape().disk_bytes(self.data_bytes as usize)
     }
-    /// Returns the disk that holds shard `index`, if an override places that shard away from its
-    /// home disk.
+    /// Returns the disk that holds shard `index`, or `None` if the shard is on its home disk.
     pub fn override_for(&self, index: ShardIndex) -> Option<DiskId> {
         self.overrides
             .iter()

@@ -99,7 +99,7 @@ impl fmt::Display for TimeScale {
     }
 }
 
-/// A duration that depends on the machine's speed.
+/// Adjusts a duration to the machine's speed.
 pub trait Scaled {
     /// Returns the duration multiplied by the process's factor.
     #[must_use]

@@ -24,7 +24,7 @@ pub enum Versioning {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
     /// The version id. An object that was stored before tenfour supported versioning counts as the
-    /// null version, with the lowest `VersionId::sequence`.
+    /// null version. It has the lowest `VersionId::sequence`.
     pub id: VersionId,
     /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
@@ -41,7 +41,8 @@ pub struct Attributes {
     pub storage_class: Option<String>,
     /// Whether a legal hold status (on or off) has ever been set on this version.
     pub hold_was_set: bool,
-    /// Owner and ACL. `None` means that the bucket's owner owns the version, with no other grants.
+    /// The owner and ACL. If `None`, the bucket's owner owns the version and nobody else has a
+    /// grant.
     pub access: Option<Box<VersionAccess>>,
     /// `None` if the data is not encrypted.
     pub encryption: Option<Box<Encryption>>,
@@ -51,7 +52,7 @@ pub struct Attributes {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Encryption {
     pub kind: EncryptionKind,
-    /// The wrapped data key.
+    /// The key that encrypts the object's data, itself encrypted (wrapped) with another key.
     pub data_key: Vec<u8>,
     /// The id of the key that wraps the data key; empty for SSE-C.
     pub key_id: String,
@@ -93,8 +94,8 @@ pub struct Retention {
 /// Determines who may shorten a retention period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RetentionMode {
-    /// Users with the bypass permission may shorten the period, if their request asks to bypass
-    /// governance mode.
+    /// A user who has the bypass permission may shorten the period. The request must explicitly ask
+    /// for the bypass.
     Governance,
     /// No user may shorten the period.
     Compliance,

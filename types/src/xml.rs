@@ -1,8 +1,8 @@
 //! Reads S3's XML responses with `quick-xml`.
 //!
-//! The lookup functions tolerate malformed text after the element that they find, because error
-//! bodies may be truncated or come from a proxy. Only [`has_complete_root`] requires a complete
-//! document.
+//! The lookup functions ignore malformed text after the element that they find. This is needed
+//! because error bodies may be truncated or come from a proxy. Only [`has_complete_root`] requires
+//! a complete document.
 
 use quick_xml::Reader;
 use quick_xml::escape::unescape;
@@ -17,14 +17,14 @@ pub fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str
     elements_with_any_name(xml, [name]).map(|(_, content)| content)
 }
 
-/// Like [`elements`], but matches any of several names. Returns each element's name too, in
-/// document order.
+/// Like [`elements`], but matches any of several names. Returns the name and content of each
+/// element, in document order.
 pub fn elements_with_any_name<'a, const N: usize>(
     xml: &'a str,
     names: [&'a str; N],
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    // Strip any byte order mark. The XML reader's offsets do not count the mark, so they would not
-    // match the offsets in `xml`.
+    // Strip any byte order mark. The XML reader does not count it, so the reader's offsets would
+    // otherwise be wrong for `xml`.
     let xml = xml.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(xml);
     let config = reader.config_mut();

@@ -1,9 +1,10 @@
 //! Checks that there are no import cycles between sibling modules.
 //!
 //! An import in a submodule, at any depth, counts as an import by each of its ancestors. Imports
-//! between a module and its own children are ignored, as are imports in unit tests. The check works
-//! on the source text: it resolves paths that start with `crate`, `self`, `super` or a child
-//! module's name, and follows re-exports (`pub use`).
+//! between a module and its own children are ignored, as are imports in unit tests.
+//!
+//! The check works on the source text. It resolves paths that start with `crate`, `self`, `super`
+//! or a child module's name, and follows re-exports (`pub use`).
 
 use crate::source::{read_workspace_files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,8 +113,9 @@ impl CrateImports {
 
     /// Returns a description of each import that is part of a cycle between sibling modules.
     fn find_cycle_imports(&self) -> Vec<String> {
-        // One import graph per parent module. A graph maps each child module to the siblings that
-        // it imports, with one example import for each sibling.
+        // Build one import graph for each parent module. The nodes are the parent's children, and
+        // an edge means that one child imports another. Each edge stores one example import for the
+        // report.
         let mut graphs_by_parent: BTreeMap<ModulePath, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
         for (importing_module, imported_paths) in &self.imports_by_module {

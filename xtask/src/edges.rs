@@ -96,11 +96,11 @@ struct Package {
 #[derive(Deserialize)]
 struct Dependency {
     name: String,
-    /// `dev` or `build`, or `None` for a normal dependency.
+    /// `"dev"` or `"build"`. A normal dependency has `None`.
     kind: Option<String>,
 }
 
-/// A dependency of `from` on `to`. Both names omit the prefix `tenfour-`.
+/// The crate `from` depends on the crate `to`. Both names omit the prefix `tenfour-`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct DependencyEdge {
     from: String,

@@ -5,7 +5,7 @@
 //!
 //! - `edges`: which crate may depend on which. A new crate needs a row in `ALLOWED_DEPENDENCIES`.
 //! - `circles`: no import cycles among the modules of a crate.
-//! - `tidy`: module comments, where `unsafe` is allowed, paths named in documents, fuzz targets.
+//! - `tidy`: rules for module comments, `unsafe` code, paths named in documents, and fuzz targets.
 #![cfg(test)]
 
 mod circles;

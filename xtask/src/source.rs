@@ -1,5 +1,5 @@
-//! Source access for the lint tests: finds workspace files by extension, and separates code from
-//! comments and literals.
+//! Helpers for the lint tests. They find workspace files by extension, and separate Rust code from
+//! its comments and literals.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ pub fn workspace_root() -> PathBuf {
         .to_path_buf()
 }
 
-/// Returns the root-relative path and the text of every workspace file with this extension.
+/// Returns the path and text of every workspace file with this extension. Paths are relative to the
+/// workspace root.
 pub fn read_workspace_files(wanted_extension: &str) -> Vec<(String, String)> {
     let mut matching_files = Vec::new();
     let mut pending_dirs = vec![workspace_root()];

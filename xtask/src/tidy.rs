@@ -72,8 +72,8 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
 }
 
 /// Returns the paths that a Markdown document references. A relative link is resolved from the
-/// document's directory. A path in backticks counts only if it starts with a crate directory, and
-/// is resolved from the workspace root.
+/// document's directory. A path in backticks is resolved from the workspace root. It is included
+/// only if it starts with a crate's directory.
 fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
     let dir = workspace_root()
         .join(document_path)

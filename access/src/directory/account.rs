@@ -1,4 +1,5 @@
-//! The IAM account's alias, and its OpenID Connect identity providers.
+//! Operations on the IAM account's alias and its OpenID Connect identity providers. They return the
+//! changes for the caller to commit.
 
 use super::Directory;
 use super::changes::{Changes, CreationInfo};

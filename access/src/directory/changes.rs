@@ -1,6 +1,8 @@
 //! Changes to IAM documents and access keys. Each IAM entity, such as a user or role, is stored as
-//! one JSON document. Methods of `Directory` only compute the changes; the caller commits them
-//! atomically.
+//! one JSON document.
+//!
+//! `Directory` is a read-only view of all entities. Its methods only compute changes, which the
+//! caller then commits atomically.
 
 use super::documents::{Document, document_key};
 use super::error::IamError;
@@ -22,8 +24,9 @@ pub enum AccessKeyChange {
     /// The key's user was renamed. The string is the user's new name.
     RenameUser(String),
     Remove,
-    /// Disables the access key and destroys its secret, but keeps its record. Used for a key whose
-    /// id is recorded as the owner of the user's buckets and objects.
+    /// Disables the access key and destroys its secret, but keeps its record. This is needed if the
+    /// key's id also serves as the user's canonical id, which identifies the owner of buckets and
+    /// objects.
     Retire,
 }
 
@@ -32,7 +35,7 @@ pub enum AccessKeyChange {
 pub struct CreationInfo {
     /// Seconds since the Unix epoch.
     pub now_s: u64,
-    /// Random letters and digits.
+    /// Random letters and digits, from which the entity's unique id is built.
     pub unique_id: String,
 }
 

@@ -44,8 +44,8 @@ pub fn document_key<D: Document>(name: &str) -> String {
     format!("{}/{}", D::KIND, name.to_ascii_lowercase())
 }
 
-/// The inline and attached policies of a user, group or role. Their documents store this under
-/// `rights`.
+/// The inline and attached policies of a user, group or role. It is stored in the `rights` field of
+/// that entity's document.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PolicySet {
@@ -63,7 +63,8 @@ pub struct Entity {
     pub name: String,
     /// The IAM path, which starts and ends with a slash.
     pub path: String,
-    /// The unique id, which is never reused: an entity recreated with the same name gets a new id.
+    /// The unique id. It is never reused, so an entity that is recreated with the same name gets a
+    /// new id.
     pub id: String,
     /// Creation time in seconds since the Unix epoch; 0 if unknown.
     pub created_s: u64,
@@ -91,10 +92,11 @@ pub struct User {
     pub groups: BTreeSet<String>,
     /// Maps each access key id to the key's creation time, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
-    /// The user's canonical id, which is recorded as the owner of the user's buckets and objects.
-    /// Quotas, ACLs and `CanonicalUser` principals also refer to it. It equals the user's first
-    /// access key id, and stays the same after that key is deleted. Only users created by `tenfour
-    /// admin user add` have a canonical id.
+    /// The user's canonical id. It identifies the user as the owner of buckets and objects, and in
+    /// quotas, ACLs and `CanonicalUser` principals.
+    ///
+    /// It equals the user's first access key id, and stays the same after that key is deleted. Only
+    /// users created by `tenfour admin user add` have a canonical id.
     pub owner: Option<String>,
 }
 
@@ -113,8 +115,8 @@ pub struct Role {
     pub description: Option<String>,
     /// JSON text of the trust policy, which says who may assume the role.
     pub trust: String,
-    /// Unique ids of the principals named in `trust`. Empty if an older release stored the role.
-    /// Principals are then matched by ARN.
+    /// Unique ids of the principals that the trust policy names. Roles stored by an older release
+    /// have none, and their principals are matched by ARN instead.
     #[serde(skip_serializing_if = "PrincipalIds::is_empty")]
     pub trust_ids: PrincipalIds,
     /// Maximum session duration in seconds.

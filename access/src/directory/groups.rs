@@ -1,4 +1,5 @@
-//! IAM group operations. Membership is stored in the users' documents.
+//! IAM group operations. Each user's document lists the groups that the user belongs to, and a
+//! group's document does not list its members.
 
 use super::Directory;
 use super::changes::{Changes, CreationInfo};

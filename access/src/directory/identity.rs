@@ -1,5 +1,7 @@
-//! Resolves a requester to its principal and its parsed ("compiled") policies, and caches the
-//! result.
+//! Resolves a requester to its *identity*: its principal and the policies that apply to it.
+//! Policies are parsed (*compiled*) on first use, and the result is cached.
+//!
+//! A *session* is a set of temporary credentials issued by STS.
 
 use super::documents::{Document as _, PolicySet, User};
 use super::error::IamError;
@@ -17,8 +19,8 @@ const CACHED_SESSIONS_MAX: usize = 10_000;
 /// policy may contain deny statements.
 const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
-/// A policy that matches no action, and so neither allows nor denies anything. It is the session
-/// policy of a federated user whose token was requested without one.
+/// A policy that matches no action, and so neither allows nor denies anything. A federated user
+/// gets it as the session policy if the token request specified none.
 const NO_OP_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","NotAction":"*","Resource":"*"}}"#;
 
@@ -30,8 +32,8 @@ pub struct Identity {
     pub identity_policies: Vec<Arc<NamedPolicy>>,
     pub permissions_boundary: Option<Arc<NamedPolicy>>,
     pub session_policies: Vec<Arc<NamedPolicy>>,
-    /// The canonical id (an access key id) that is recorded as the owner of this identity's
-    /// buckets. `None` for roles and for users created through the IAM API. Their buckets belong to
+    /// The id that is recorded as the owner of this identity's buckets. It is the id of an access
+    /// key. `None` for roles and for users created through the IAM API. Their buckets belong to
     /// root, the equivalent of the AWS account.
     pub owner: Option<String>,
 }
@@ -75,7 +77,7 @@ impl Identity {
 }
 
 /// Caches the identities of STS sessions, keyed by the session's access key. Each `Directory`
-/// snapshot has its own cache.
+/// snapshot has its own cache, so a change to the IAM data takes effect at once.
 #[derive(Debug, Default)]
 pub(super) struct SessionCache(Mutex<HashMap<String, (Session, Arc<Identity>)>>);
 
@@ -114,8 +116,8 @@ fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>>
 }
 
 impl Directory {
-    /// Returns the identity of a user or, for a role, the identity that a session of that role
-    /// would have. Fails for groups, which are not principals.
+    /// Returns the identity of a user or role. For a role, this is the identity that a session of
+    /// the role would have. Fails for groups, which are not principals.
     pub fn identity_for_holder(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
         let identity = match holder {
             PolicyHolder::User(name) => {
@@ -214,8 +216,8 @@ impl Directory {
         })
     }
 
-    /// Returns the identity of a federated user. The federated user inherits the policies and
-    /// buckets of its issuer (the user who requested the token).
+    /// Returns the identity of a federated user. It inherits the policies and bucket ownership of
+    /// its issuer, which is the user who requested the token.
     fn federated_identity(&self, access_key: &str, federated_user_name: &str) -> Option<Identity> {
         let issuer_identity = (*self.identity_for_key(access_key)?).clone();
         let principal = Principal {

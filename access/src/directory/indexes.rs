@@ -1,4 +1,7 @@
 //! Secondary indexes of the IAM `Directory`.
+//!
+//! An *unlisted* key is an access key that appears in no user's document. Such a key gets an
+//! *implicit user*, which has no stored document and is named after the key's display name or id.
 
 use super::Credential;
 use super::documents::{PolicySet, User};
@@ -22,18 +25,15 @@ impl MultiMap {
     }
 }
 
-/// Indexes that avoid scanning all users. Names are in lower case.
+/// Indexes that avoid scanning all users. User and group names are stored in lower case.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Indexes {
     /// All access keys, by access key id.
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
     pub(super) users_by_key: MultiMap,
-    /// An *unlisted* key is an access key that appears in no user's document. It gets an *implicit
-    /// user*, which has no stored document and is named after the key's display name or id.
-    ///
-    /// This maps a name to the unlisted keys whose implicit user could take that name. Each key is
-    /// therefore entered under both its display name and its id.
+    /// Maps a name to the unlisted keys whose implicit user could get that name. Each key is
+    /// entered under both its display name and its id.
     pub(super) unlisted_keys_by_name: MultiMap,
     /// Maps an unlisted key to the name of its implicit user in `Directory::users`.
     pub(super) implicit_user_by_key: SharedMap<String, String>,

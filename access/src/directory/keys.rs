@@ -1,7 +1,8 @@
 //! Operations on access keys, and the mapping from keys to users.
 //!
 //! `tenfour admin user add` can create a key that appears in no user's document. Such a key belongs
-//! to an *implicit user*, which has no stored document until the user is first modified.
+//! to an *implicit user*, which has no stored document until the user is first modified. The key's
+//! id becomes that user's *canonical id*, which is recorded as the owner of the user's buckets.
 
 use super::changes::{AccessKeyChange, Changes, CreationInfo};
 use super::documents::{Entity, User};
@@ -27,7 +28,7 @@ pub struct AccessKeyInfo<'a> {
 
 impl User {
     /// Whether the access key is retired. A retired key was deleted and no longer authenticates,
-    /// but its id is still recorded as the owner of this user's buckets.
+    /// but its id is still this user's canonical id.
     pub fn is_retired_key(&self, access_key: &str) -> bool {
         self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
     }
@@ -41,11 +42,11 @@ impl User {
 }
 
 impl Directory {
-    /// Assigns each access key to its user, creating implicit users where needed. `credentials` must be
-    /// sorted.
+    /// Assigns each access key to its user, creating implicit users where needed. `credentials`
+    /// must be sorted.
     ///
-    /// Name collisions are detected only within one call. Keys whose implicit users could get the
-    /// same name must therefore be passed together.
+    /// Name collisions are detected only within one call. If two keys could give their implicit
+    /// users the same name, pass them in the same call.
     pub(super) fn resolve_key_holders(
         &mut self,
         credentials: &[Credential<'_>],
@@ -73,8 +74,9 @@ impl Directory {
                 .unparsable_users
                 .contains_key(&lowercase_display_name)
             {
-                // The document of the user with this name is unparsable, so the key's permissions
-                // are unknown. Leave the key without a user, which makes it unusable.
+                // The key's display name matches a user whose document cannot be parsed, so the
+                // key's permissions are unknown. Leave the key without a user, which makes it
+                // unusable.
                 continue;
             } else {
                 let is_name_unique = display_name_counts.get(&lowercase_display_name) == Some(&1)
@@ -214,11 +216,13 @@ impl Directory {
             .and_change_access_key(access_key, AccessKeyChange::SetEnabled(is_enabled)))
     }
 
-    /// Removes an access key. If the key's id is the user's owner id, retires the key instead: the
-    /// key is disabled, but its record stays. The user thus keeps their buckets, quota and grants.
+    /// Removes an access key. If the key's id is the user's canonical id, the key is retired
+    /// instead. It is then disabled but its record stays, so the user keeps their buckets, quota
+    /// and grants.
     ///
     /// `key_owns_buckets` says whether any bucket records this key's id as its owner. Removing such
-    /// a key would pass those buckets to root, so the call fails unless it retires the key.
+    /// a key would pass those buckets to root. The call therefore fails in that case, unless the
+    /// key can be retired.
     pub fn remove_key(
         &self,
         user_name: &str,

@@ -1,8 +1,9 @@
-//! The IAM directory: users, access keys, groups, policies, roles and identity providers.
+//! The IAM directory: users, access keys, groups, policies, roles and identity providers. Each
+//! entity except an access key is stored in the metadata service as a JSON *document*.
 //!
-//! A directory is an immutable snapshot of the cluster's access keys and IAM documents. Its
-//! operations return [`Changes`], which the caller commits to the metadata service. Successive
-//! snapshots share all unchanged entries. Policies are parsed on first use.
+//! A directory is an immutable snapshot of the cluster's access keys and documents. Its operations
+//! return [`Changes`], which the caller commits to the metadata service. Successive snapshots share
+//! all unchanged entries. Policies are parsed (*compiled*) on first use.
 
 mod account;
 mod changes;
@@ -63,9 +64,9 @@ struct DocumentEntry<D, C> {
 /// A token that identifies one `Directory` snapshot. Tokens are compared by pointer.
 type SnapshotToken = Arc<()>;
 
-/// Caches a value compiled from a document. Successive snapshots share this cache, but the value
-/// may depend on other documents, which can differ between snapshots. So the value is valid only
-/// for the snapshot that computed it.
+/// Caches a value compiled from a document. Successive snapshots share this cache. However, the
+/// value may depend on other documents, which can differ between snapshots. It is therefore valid
+/// only for the snapshot that computed it.
 #[derive(Debug)]
 struct CompiledCache<C>(RwLock<Option<(SnapshotToken, C)>>);
 

@@ -11,7 +11,7 @@ use crate::policy::limits;
 /// Maximum number of managed policies attached to one entity.
 const ATTACHED_POLICIES_MAX: usize = 20;
 
-/// A user, group or role, identified by name.
+/// An entity that can have policies: a user, group or role, identified by name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyHolder<'a> {
     User(&'a str),

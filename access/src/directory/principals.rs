@@ -12,9 +12,10 @@ use serde_json::Value;
 
 /// The result of resolving an ARN in a `Principal` element.
 enum ResolvedPrincipal {
-    /// A user, role or role session, identified by its `aws:userid`.
+    /// A user, role or role session. Holds its unique id, which is the value of the `aws:userid`
+    /// condition key.
     Id(String),
-    /// A federated user. Federated users are not stored; the name is chosen when the token is
+    /// A federated user. It has no stored record, because its name is chosen when its token is
     /// issued.
     FederatedUser,
     OtherAccount,
@@ -118,8 +119,10 @@ impl Directory {
     }
 
     /// Resolves a new policy's principals to their unique ids, which the caller stores with the
-    /// policy. Fails if an ARN in this account does not exactly match an existing user or role, or
-    /// if a canonical id is unknown.
+    /// policy.
+    ///
+    /// Fails if the policy names an unknown canonical id. Also fails if it names an ARN in this
+    /// account that does not exactly match an existing user or role.
     pub fn bind_principals(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids_by_arn = PrincipalIds::new();
         for principal in policy.principals() {
@@ -158,10 +161,11 @@ impl Directory {
         }
     }
 
-    /// Renders a stored policy for clients. Renamed users appear with their new ARNs, and deleted
-    /// principals with their unique ids. Showing the old ARNs would be unsafe: if a client wrote
-    /// the policy back, an old ARN could resolve to a different principal that has since taken the
-    /// name.
+    /// Renders a stored policy for clients. A renamed user is shown with its new ARN, and a deleted
+    /// principal with its unique id.
+    ///
+    /// Showing the old ARNs would be unsafe. Another principal may have taken the old name, and
+    /// would gain access if a client wrote the policy back.
     pub fn render_with_current_principals(
         &self,
         policy_text: &str,
@@ -207,8 +211,8 @@ impl Directory {
         json.to_string()
     }
 
-    /// Returns a finding for each statement of `parse_result` that has no effect. A parse error yields a
-    /// single finding for the whole policy.
+    /// Returns a lint finding for each statement of a parsed policy that has no effect. If
+    /// `parse_result` is an error, returns a single finding for the whole policy.
     pub fn lint_policy(&self, parse_result: Result<Policy, PolicyError>) -> Vec<LintFinding> {
         match parse_result {
             Ok(parse_result) => parse_result.lint(|principal| self.unmatchable_reason(principal)),
@@ -223,8 +227,8 @@ impl Directory {
         }
     }
 
-    /// Lints all inline, customer managed and trust policies. Returns each finding with a
-    /// description of the policy that it is about.
+    /// Lints all inline policies, customer managed policies and trust policies. Each finding is
+    /// paired with a description of its policy.
     pub fn lint_all_policies(&self) -> Vec<(String, LintFinding)> {
         let mut findings = Vec::new();
         let mut add_findings = |policy_description: String, policy| {

@@ -1,5 +1,8 @@
-//! Builds a new snapshot of the IAM `Directory` from the previous snapshot, plus the access keys
-//! and documents that have changed. The cost is proportional to the size of the change.
+//! Updates the IAM `Directory` incrementally, at a cost proportional to the size of the change.
+//!
+//! A `Directory` is an immutable snapshot of the cluster's access keys and IAM documents. A
+//! document is the stored JSON of one user, group, role, policy or identity provider. An access key
+//! that no user's document lists gets an *implicit user*, which has no document.
 //!
 //! All gateways must arrive at the same snapshot. The result therefore depends only on the current
 //! keys and documents, never on the order in which they changed.
@@ -11,8 +14,8 @@ use super::indexes::StoredCredential;
 use super::{Credential, Directory, DocumentEntry};
 use std::collections::BTreeSet;
 
-/// An access key that is in no user's document gets an *implicit user*. Returns the two names that
-/// this user could get, in lower case: the key's display name and its id.
+/// Returns the two names that the access key's implicit user could get: the key's display name and
+/// its id. Both are in lower case.
 fn candidate_user_names(credential: Credential<'_>) -> [String; 2] {
     [credential.display_name, credential.access_key].map(str::to_ascii_lowercase)
 }
@@ -37,8 +40,8 @@ impl Directory {
         )
     }
 
-    /// Returns a new snapshot in which the given access keys and documents are replaced, or removed
-    /// where the value is `None`. Each key or document may be listed only once.
+    /// Returns a new snapshot with the given access keys and documents added or replaced. A value
+    /// of `None` removes the key or document. Each may be listed only once.
     pub fn with_updates<'a>(
         &self,
         key_updates: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
@@ -137,8 +140,8 @@ impl Directory {
         new_directory
     }
 
-    /// Returns the access keys that may belong to a different user after the given keys and user
-    /// names have changed.
+    /// Returns the access keys whose user must be determined again. `pending_keys` and
+    /// `pending_names` are the keys and user names that changed, and the search starts from them.
     ///
     /// An implicit user's name depends on which other keys could take that name. The search
     /// therefore also follows keys that share a candidate name, transitively.

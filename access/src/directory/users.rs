@@ -20,8 +20,8 @@ pub struct EntitySpec<'a> {
 }
 
 impl EntitySpec<'_> {
-    /// Validates the spec and builds the entity, whose unique id starts with `id_prefix`.
-    /// `parameter_name_for_errors` is the request parameter to blame if the name is invalid.
+    /// Validates the spec and builds an `Entity`, whose unique id starts with `id_prefix`. If the
+    /// name is invalid, the error cites the request parameter `parameter_name_for_errors`.
     pub(super) fn into_entity(
         self,
         parameter_name_for_errors: &str,
@@ -82,18 +82,18 @@ impl Directory {
         Ok(())
     }
 
-    /// Stores a document for a user that so far exists only as an access key (an implicit user).
-    /// The user then keeps its name even if another access key with the same display name is added.
+    /// Stores a document for an implicit user, which is a user that exists only because of its
+    /// access key. The user then keeps its name even if another access key with the same display
+    /// name is added.
     pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
         Changes::put(self.user(name)?)
     }
 
-    /// Stores a document for the user of the newly created access key `credential`, with creation time
-    /// `now_s`.
+    /// Stores a user document for the newly created access key `credential`. The user is named
+    /// after the key's display name, and its creation time is `now_s`.
     ///
-    /// Returns no changes if the key's display name is already taken, or is not a valid user name.
-    /// The user is then named after the access key id, and that id may not be a valid document
-    /// name.
+    /// Returns no changes if the display name is already taken, or is not a valid user name. In
+    /// that case the user is named after the access key id, which may not be a valid document name.
     pub fn persist_user_of_new_key(
         &self,
         credential: Credential<'_>,
@@ -201,7 +201,7 @@ impl Directory {
         Changes::put(&user)
     }
 
-    /// Deletes a user. Fails if it still has access keys, policies or groups.
+    /// Deletes a user. Fails if the user still has access keys or policies, or belongs to a group.
     pub fn delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
         let conflict_error = |required_step: &str| {

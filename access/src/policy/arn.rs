@@ -52,8 +52,8 @@ impl ArnPattern {
         Ok(Self::PerPart(part_patterns))
     }
 
-    /// Rejects a pattern that has policy variables outside the last (resource) part. `text` is the
-    /// pattern's source text, for the error message.
+    /// Rejects a pattern that has a policy variable in any part but the last, which names the
+    /// resource. `text` is the pattern's source text, for the error message.
     pub(super) fn check_variable_position(self, text: &str) -> Result<Self, ParseError> {
         match &self {
             Self::PerPart(part_patterns)
@@ -84,7 +84,8 @@ impl ArnPattern {
             .is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_literal())
     }
 
-    /// Whether the pattern is exactly the ARN of `bucket_name`, as opposed to objects in it.
+    /// Whether the pattern is exactly the ARN of the bucket itself, and so matches none of its
+    /// objects.
     pub(super) fn is_bucket(&self, bucket_name: &str) -> bool {
         self.is_literal()
             && self.is_within_bucket(bucket_name)

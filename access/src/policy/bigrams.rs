@@ -1,20 +1,20 @@
-//! A Bloom filter for quickly skipping policy statements whose resources cannot match the request.
-//! Most statements do not match.
+//! A Bloom filter for quickly skipping policy statements whose resource patterns cannot match the
+//! request. Most statements do not match.
 //!
 //! A string that matches a pattern contains all of the pattern's literal parts, and therefore all
-//! of their bigrams (pairs of adjacent bytes). A statement can thus be skipped if one of its
-//! bigrams is missing from the requested resource.
+//! of their bigrams (pairs of adjacent bytes). A statement can thus be skipped if its patterns
+//! require a bigram that the requested ARN lacks.
 //!
-//! A statement's bigrams are computed when the policy is parsed. The resource's bigrams are
-//! computed once per decision. The filter uses a single hash function. False positives are
-//! possible, so a statement that passes the filter must still be matched in full.
+//! A statement's bigrams are computed when the policy is parsed. The bigrams of the requested ARN
+//! are computed once per authorization decision. The filter uses a single hash function. False
+//! positives are possible, so a statement that passes the filter must still be matched in full.
 
 use crate::Request;
 
 const FILTER_U64_WORDS: usize = 4;
 
-/// A request prepared for matching against many statements: its action is in lower case, and its
-/// resource's bigrams are precomputed.
+/// A request prepared for matching against many statements. Its action is in lower case, and the
+/// bigrams of its resource ARN are precomputed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreparedRequest<'a> {
     pub(crate) request: Request<'a>,

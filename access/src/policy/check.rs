@@ -11,12 +11,12 @@ use crate::condition_keys::{
     KeyAvailability, availability, is_identity_provider_key, with_dependent_actions,
 };
 
-/// Describes a statement that has no effect, either at all or for one of its principals or
-/// conditions.
+/// A reason why a statement has no effect. It may concern the whole statement, or only one of its
+/// principals or conditions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LintFinding {
-    /// For example `statement "ReadOnly"`, or `statement 2` (the position) for a statement without
-    /// a `Sid`.
+    /// Identifies the statement by its `Sid`, as in `statement "ReadOnly"`. A statement without a
+    /// `Sid` is identified by its position, as in `statement 2`.
     pub statement_label: String,
     /// Whether the statement's effect is `Deny`.
     pub is_deny: bool,
@@ -57,9 +57,10 @@ impl Policy {
         Ok(())
     }
 
-    /// Returns one finding for each reason why a statement has no effect. The callback
-    /// `unmatchable_reason` explains why a principal can never match a requester. It returns `None`
-    /// for a principal that can match.
+    /// Returns one finding for each reason why a statement has no effect.
+    ///
+    /// `unmatchable_reason` is called for each listed principal. It returns why no requester can
+    /// match that principal, or `None` if one can.
     pub(crate) fn lint(
         &self,
         unmatchable_reason: impl Fn(&PolicyPrincipal) -> Option<String>,
@@ -122,11 +123,10 @@ fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
         Some(KeyAvailability::Absent) => true,
-        // S3 requests never supply bucket tag keys. However, IAM and STS requests use
-        // `aws:ResourceTag/` for the tags of a user or role.
+        // No S3 request supplies the condition keys for bucket tags. However, IAM and STS requests
+        // use the same `aws:ResourceTag/` keys for the tags of a user or role.
         Some(KeyAvailability::BucketTag) => covers_only_s3 || key.starts_with("s3:"),
-        // A key that is not an S3 condition key can still be supplied by IAM, STS or an identity
-        // provider.
+        // S3 does not know this condition key, but IAM, STS or an identity provider may supply it.
         None => {
             covers_only_s3
                 || !(is_identity_provider_key(key)

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
 
 /// The condition key for the source object of a server-side copy. Its values have the form
-/// `bucket/key`. A policy may add a leading slash, because some clients send one.
+/// `bucket/key`. A leading slash in a policy's value is ignored, because some clients send one.
 pub const COPY_SOURCE_KEY: &str = "s3:x-amz-copy-source";
 
 /// One condition operator applied to one condition key.
@@ -138,8 +138,8 @@ impl Condition {
         })
     }
 
-    /// Evaluates the condition. Fails closed if a request value has the wrong type for the
-    /// operator: the condition is then false in an `Allow` statement and true in a `Deny`
+    /// Evaluates the condition. If a request value has the wrong type for the operator, the
+    /// condition fails closed. That is, it is false in an `Allow` statement and true in a `Deny`
     /// statement.
     pub(super) fn holds(&self, request: &Request<'_>, is_allow_statement: bool) -> bool {
         let values = request
@@ -189,8 +189,8 @@ impl Condition {
         }
     }
 
-    /// Whether the condition holds only for requests that supply the key with one of the values
-    /// that the policy lists.
+    /// Whether the condition can hold only if the request has one of the policy's values for the
+    /// key.
     pub(super) fn requires_listed_value(&self) -> bool {
         !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }
@@ -303,8 +303,8 @@ impl Operator {
         }))
     }
 
-    /// Whether `value` matches any of the operator's values. Returns `None` if `value` has the
-    /// wrong type for the operator.
+    /// Whether `value` matches any of the values that the policy lists. Returns `None` if `value`
+    /// has the wrong type for the operator.
     fn matches(&self, value: &str, request: &Request<'_>) -> Option<bool> {
         Some(match self {
             Self::String(patterns) => patterns

@@ -25,7 +25,7 @@ impl ParseError {
         }
     }
 
-    /// `element_name` is the name of the policy element that encloses the current location.
+    /// Prepends the name of the enclosing policy element to the error's location.
     pub(super) fn prepend_location(self, element_name: impl Display) -> Self {
         let separator = if self.location.is_empty() { "" } else { "." };
         Self {

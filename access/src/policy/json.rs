@@ -32,8 +32,8 @@ impl Json {
         Ok(value)
     }
 
-    /// Accepts a string or a list of strings, and returns the strings. Returns `None` for any other
-    /// value.
+    /// Returns the strings in a list of strings. A single string counts as a list of one. Returns
+    /// `None` for any other value.
     pub(super) fn as_strings(&self) -> Option<Vec<&str>> {
         match self {
             Self::String(text) => Some(vec![text]),

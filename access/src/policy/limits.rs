@@ -1,5 +1,4 @@
-//! Policy size limits, equal to AWS's quotas. Whitespace counts towards the limit only in bucket
-//! policies.
+//! Policy size limits, equal to AWS's quotas. The `*_CHARS_MAX` limits do not count whitespace.
 
 use super::error::PolicyError;
 
@@ -15,7 +14,7 @@ pub const GROUP_INLINE_CHARS_MAX: usize = 5_120;
 pub const ROLE_INLINE_CHARS_MAX: usize = 10_240;
 /// Maximum size of a role's trust policy.
 pub const TRUST_POLICY_CHARS_MAX: usize = 2_048;
-/// Maximum total size of a session's policies.
+/// Maximum total size of the session policies passed to STS for one session.
 pub const SESSION_POLICY_CHARS_MAX: usize = 2_048;
 
 /// Maximum size of any policy in bytes, including whitespace.

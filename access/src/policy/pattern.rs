@@ -8,7 +8,7 @@ use crate::condition_keys::normalize_key;
 use crate::request::Request;
 use crate::{Context, Principal};
 
-/// Per-pattern limit that bounds the cost of matching.
+/// Maximum number of wildcards and variables in one pattern. Bounds the cost of matching.
 const WILDCARDS_AND_VARIABLES_MAX: usize = 128;
 
 /// The special syntax that is enabled in a pattern.
@@ -23,7 +23,7 @@ pub(super) struct PatternSyntax {
 /// A parsed string pattern.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Pattern {
-    /// `*`
+    /// The pattern `*`, which matches every string.
     All,
     /// No wildcards or variables.
     Exact(Box<str>),
@@ -39,8 +39,8 @@ pub(super) enum Token {
     AnyString,
     /// `?`: one character.
     AnyChar,
-    /// A policy variable: a lower-case condition key and an optional default. The default is used
-    /// if the request has no value or several values for the key.
+    /// A policy variable, given as a lower-case condition key and an optional default value. The
+    /// default is used unless the request has exactly one value for the key.
     Variable(Box<str>, Option<Box<str>>),
 }
 

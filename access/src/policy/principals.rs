@@ -7,15 +7,15 @@ use crate::{ACCOUNT_ID, Principal, PrincipalKind};
 /// One entry of a `Principal` or `NotPrincipal` element.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum PolicyPrincipal {
-    /// `*`
+    /// `*`, which matches every requester.
     Wildcard,
-    /// This cluster's account. The entry matches every principal in the account. An `Allow` for the
-    /// account delegates the decision to the requester's identity policies.
+    /// This cluster's account, which matches every principal in it. An `Allow` for the account
+    /// grants nothing by itself. It leaves the decision to the requester's identity policies.
     Account,
     /// A user, role or role session, identified by ARN.
     Arn(Box<str>),
-    /// A user or role that the policy names by ARN, but that is matched by its unique `id`. The ARN
-    /// was resolved to `id` when the policy was stored.
+    /// A user or role whose ARN was resolved to its unique `id` when the policy was stored. Only
+    /// the `id` is used for matching.
     BoundToId { arn: Box<str>, id: Box<str> },
     /// A user, identified by canonical id.
     CanonicalUser(Box<str>),
@@ -33,8 +33,8 @@ pub enum PrincipalMatch {
     /// The statement names only the account. The requester's identity policies must also allow the
     /// request.
     Account,
-    /// The statement names the role that the requester assumed. If the requester is a federated
-    /// user, the statement names its issuer: the user who called `GetFederationToken`. The
+    /// The statement names the identity behind the requester's session. This is the assumed role
+    /// or, for a federated user, the user who called `GetFederationToken` (the issuer). The
     /// permissions boundary and session policies still apply.
     RoleOrIssuer,
     /// The statement's principal is `*`.
@@ -138,7 +138,7 @@ impl PolicyPrincipal {
                 }
                 _ => None,
             },
-            // A federated user carries its issuer's canonical id only so that its objects have an
+            // A federated user has its issuer's canonical id, but only so that its objects have an
             // owner. A statement that names this id therefore does not match the federated user
             // directly.
             Self::CanonicalUser(id) => direct_match_if(
@@ -157,7 +157,7 @@ impl PolicyPrincipal {
     }
 }
 
-/// Returns the strongest match among a statement's principals.
+/// Returns the strongest match between `principal` and any of `entries`.
 pub(super) fn strongest_match(
     entries: &[PolicyPrincipal],
     principal: &Principal,

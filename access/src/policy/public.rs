@@ -1,5 +1,5 @@
-//! S3's definition of a public policy: one whose grants are not limited to specific principals or
-//! networks.
+//! Decides whether a bucket policy is public. S3 calls a policy public if it grants access that is
+//! not limited to specific principals or networks.
 
 use super::arn::ArnPattern;
 use super::condition::{Condition, Operator};
@@ -9,8 +9,10 @@ use super::statement::Statement;
 use crate::{Context, Principal, Request};
 
 /// Condition keys that make a statement non-public when they are compared with fixed values. The
-/// requester cannot choose the value of any of these keys. AWS's list also includes the KMS key id.
-/// It is omitted here, because the requester sets it in a header.
+/// requester cannot choose the value of any of these keys.
+///
+/// AWS's list also includes the KMS key id. That key is omitted here, because the requester sets it
+/// in a header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
@@ -43,9 +45,9 @@ pub(super) fn is_public(statement: &Statement) -> bool {
 }
 
 fn makes_statement_non_public(condition: &Condition) -> bool {
-    // A condition that an anonymous request satisfies does not restrict access. Evaluate the
-    // condition for such a request, because even anonymous requests have values for some keys. For
-    // example, `aws:userid` is `anonymous`.
+    // A condition does not restrict access if an anonymous request satisfies it. This is possible
+    // because anonymous requests have values for some keys. For example, `aws:userid` is
+    // `anonymous`.
     let (principal, context) = (Principal::anonymous(), Context::default());
     let anonymous_request = Request {
         principal: &principal,

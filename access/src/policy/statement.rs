@@ -20,8 +20,8 @@ pub(super) enum PolicyKind {
     Trust,
 }
 
-/// A statement element that holds a list, such as `Action` or `NotAction`. It matches if any entry
-/// matches or, when negated, if no entry does.
+/// A statement element that holds a list, such as `Action`. It matches if any entry matches. A
+/// negated element, such as `NotAction`, matches if no entry does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct MatchList<T> {
     pub(super) list: Box<[T]>,
@@ -36,8 +36,8 @@ impl<T> MatchList<T> {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Statement {
-    /// Identifies the statement in messages: `statement "ReadOnly"`, or `statement 2` if it has no
-    /// `Sid`.
+    /// Identifies the statement in messages, for example `statement "ReadOnly"`. A statement
+    /// without a `Sid` is identified by its position, as in `statement 2`.
     pub(super) label: Box<str>,
     pub(super) sid: Option<Box<str>>,
     pub(super) is_allow: bool,
@@ -55,7 +55,7 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    /// `position` is the statement's position in the policy, starting at 1.
+    /// `position` is the statement's place in the policy, counting from 1.
     pub(super) fn parse(
         json: &Json,
         position: usize,

@@ -146,8 +146,8 @@ impl Network {
         }
     }
 
-    /// Whether S3 considers the network public: its prefix is shorter than /8 for IPv4, or /32 for
-    /// IPv6.
+    /// Whether S3 considers the network wide enough to be public. That is the case if its prefix is
+    /// shorter than /8 for IPv4, or /32 for IPv6.
     pub(super) fn is_public(&self) -> bool {
         match self.address {
             IpAddr::V4(_) => self.prefix_len < 8,

@@ -1,5 +1,5 @@
-//! Checks the table of condition keys against AWS's documentation, and tests the policy validation
-//! that uses the table.
+//! Checks tenfour's table of condition keys against AWS's documentation. Also tests the policy
+//! validation that uses the table.
 
 use crate::scenario::{Scenario, context, document, user};
 use tenfour_access::condition_keys::{
@@ -7,8 +7,8 @@ use tenfour_access::condition_keys::{
 };
 use tenfour_access::{Policy, Principal};
 
-/// Condition keys for features that tenfour lacks. AWS documents these keys for actions that
-/// tenfour does support.
+/// Condition keys that tenfour never supplies, because it lacks the corresponding features. AWS
+/// documents these keys for actions that tenfour does support.
 const UNSUPPORTED_KEYS: [&str; 14] = [
     "aws:ResourceTag/team",
     "s3:AccessGrantsInstanceArn",

@@ -460,8 +460,8 @@ fn unparsable_values_fail_closed() {
     }
 }
 
-/// Each case lists the heading in AWS's documentation, the policy version, the resource pattern,
-/// the requested resource, and whether the pattern matches that resource.
+/// Each case lists a label, the policy version, the resource pattern, the requested resource, and
+/// whether the two match. The label is usually a heading in AWS's documentation.
 #[test]
 fn resources_match_as_documented() {
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_resource.html

@@ -17,8 +17,8 @@ const FEDERATED_USER_ARN: &str = "arn:aws:sts::000000000000:federated-user/guest
 const ROLE_SESSION_ARN: &str = "arn:aws:sts::000000000000:assumed-role/reader/job";
 const KMS_KEY_ID_CONDITION_KEY: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
 
-/// A set of policies and one request. The test's user (`alice`) and role (`reader`) both get these
-/// policies.
+/// A set of policies and one request. The user `alice` and the role `reader` both get the same
+/// identity policy and permissions boundary.
 #[derive(Clone, Debug)]
 struct AuthorizationCase {
     identity_statements: Vec<Value>,
@@ -145,7 +145,7 @@ impl AuthorizationCase {
         (*directory.identity_for_session(&session).unwrap()).clone()
     }
 
-    /// Whether `arb_caller` may make the case's request, with `RestrictPublicBuckets` enabled.
+    /// Whether the caller may make this case's request, with `RestrictPublicBuckets` enabled.
     fn allows(&self, caller: Caller) -> bool {
         let directory = self.build_directory();
         let identity = self.resolve_identity(&directory, caller);
@@ -233,9 +233,9 @@ fn arb_condition() -> impl Strategy<Value = Value> {
     ];
     let string_condition = (select(operators), select(key_value_pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // 10.0.0.0/8 is the only network here that is narrow enough to make a policy non-public. The
-    // caller's address must lie outside it. Otherwise such a policy could allow an anonymous
-    // request even while public access is blocked.
+    // A condition on 10.0.0.0/8 makes a policy non-public, but the other networks here are too wide
+    // for that. The caller's address must lie outside 10.0.0.0/8. Otherwise a non-public policy
+    // could allow an anonymous request while public access is blocked.
     let address_condition = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),
@@ -316,8 +316,9 @@ fn arb_caller() -> impl Strategy<Value = Caller> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The test first removes the bucket policy's grants to the federated user's own ARN. Only such
-    /// a grant can give a federated user more rights than the user who created it.
+    /// A bucket policy's grant to the federated user's own ARN is the one exception. It can give
+    /// the federated user more rights than the user who created it, so the test removes such
+    /// grants.
     #[test]
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
         prop_assert_eq!(case.allows(Caller::UserSession), case.allows(Caller::User));

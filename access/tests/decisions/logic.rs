@@ -76,9 +76,11 @@ fn explicit_deny_always_wins() {
 }
 
 /// From AWS's page on policy evaluation logic: permissions are the intersection of the identity
-/// policies, the permissions boundary and the session policies. If there are several session
-/// policies, only one of them needs to allow the request. Amazon Cognito relies on this rule: it
-/// gives guests two session policies, and one of them only allows sending metrics.
+/// policies, the permissions boundary and the session policies.
+///
+/// If there are several session policies, only one of them needs to allow the request. Amazon
+/// Cognito relies on this rule. It gives guests two session policies, one of which allows nothing
+/// but sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let no_policies = Scenario::default();
@@ -217,8 +219,9 @@ fn boundaries_and_session_policies_restrict_access() {
     );
 }
 
-/// From AWS's page on policy evaluation logic, "Resource-based policies": whether the boundary and
-/// session policies apply depends on which principal the bucket policy names.
+/// A grant in a bucket policy may bypass the permissions boundary and the session policies,
+/// depending on which principal it names. See "Resource-based policies" on AWS's page on policy
+/// evaluation logic.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
     let (alice, bob, role_session, anonymous) = (

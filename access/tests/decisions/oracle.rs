@@ -133,8 +133,12 @@ impl TestRequest {
         is_action_match && is_resource_match && conditions_hold
     }
 
-    /// Returns how strongly `principal_element` matches the requester: 0 for no match, 1 by account, 2 by
-    /// role, 3 by the requester's own ARN or `*`.
+    /// Returns how strongly `principal_element` matches the requester:
+    ///
+    /// - 0: it does not match;
+    /// - 1: it names the account;
+    /// - 2: it names the requester's role;
+    /// - 3: it names the requester's own ARN, or `*`.
     fn principal_match_strength(&self, principal_element: &Value) -> u8 {
         let principal = &self.principal;
         let strength_of_entry = |name: &str| match name {

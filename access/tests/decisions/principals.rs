@@ -1,5 +1,5 @@
-//! Tests that the principals named in a policy are resolved (bound) to their unique ids when the
-//! policy is stored. Also tests that statements without effect are reported.
+//! Tests that the principals named in a policy are bound to their unique ids when the policy is
+//! stored. Also tests that statements without effect are reported.
 
 use crate::scenario::document;
 use std::collections::BTreeMap;

@@ -39,9 +39,9 @@ pub struct Call {
     /// For example `CreateUser`.
     pub operation_name: String,
     pub parameters: Parameters,
-    /// The signer, or `None` for an unsigned call.
+    /// The holder of the credentials that signed the call, or `None` for an unsigned call.
     pub requester: Option<Requester>,
-    /// The signer's principal and policies.
+    /// The principal and policies of `requester`.
     pub identity: Option<Arc<Identity>>,
     /// The session, if the call was signed with temporary credentials.
     pub session: Option<Arc<Session>>,
@@ -52,7 +52,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns the signer, or an error if the call is unsigned.
+    /// Returns the requester who signed the call, and its identity. Fails if the call is unsigned.
     pub fn require_signer(&self) -> Result<(&Requester, &Arc<Identity>), ApiError> {
         self.requester
             .as_ref()
@@ -110,8 +110,9 @@ impl Parameters {
         (1..).map_while(member).collect()
     }
 
-    /// Returns the given fields of each structure in a list (`Name.member.1.Field` and so on).
-    /// Stops at the first member that has none of the fields.
+    /// Reads a list of structures, whose parameters are named `Name.member.1.Field` and so on.
+    /// Returns the values of `field_names` for each member. Stops at the first member that has none
+    /// of these fields.
     pub fn list_struct_members<const N: usize>(
         &self,
         name: &str,

@@ -8,12 +8,11 @@ use tenfour_access::{
 };
 use tenfour_ops::requester::Verdict;
 
-/// The condition key that lists transitive session tags. A transitive tag is inherited when a
-/// session assumes another role. The key has two uses:
+/// The condition key that lists transitive session tags. When a session assumes another role, the
+/// new session inherits these tags. The key has two uses:
 ///
 /// - In `Session::context`, it lists the session's existing transitive tags.
-/// - In the condition keys of an STS call, it lists the tags that the call makes transitive in the
-///   new session.
+/// - Among the condition keys of an STS call, it lists the tags that the call makes transitive.
 pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
 /// Returns the call's global condition keys, plus the principal's tags. If the call was signed with

@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::pin::Pin;
 
-/// The URL path prefix of all commands, as in `/-/admin/v1/commands/admin/node/drain`.
+/// The URL path prefix of all commands. For example, `tenfour admin node drain` has the path
+/// `/-/admin/v1/commands/admin/node/drain`.
 pub const PATH_PREFIX: &str = "/-/admin/v1/commands/";
-/// A client lists this media type in its `Accept` header to receive all of a command's events
-/// instead of only the result. Each event is one line of JSON. Empty lines keep the connection
-/// alive.
+/// The media type of a command's event stream. A client that lists it in `Accept` receives all of
+/// the command's events, instead of only the result. Each event is one line of JSON. Empty lines
+/// keep the connection alive.
 pub const EVENT_STREAM_MEDIA_TYPE: &str = "application/x-ndjson";
 
 /// The commands that a gateway can run.
@@ -54,8 +55,8 @@ pub struct PreparedCommand {
     pub start: Box<dyn FnOnce(CallerPermissions, EventSink) -> CommandFuture + Send>,
 }
 
-/// The caller's permissions that a command may need to check, in addition to
-/// `PreparedCommand::action`.
+/// Permissions of the caller that a command checks while it runs. `PreparedCommand::action` has
+/// already been authorized by then.
 #[derive(Clone, Copy, Debug)]
 pub struct CallerPermissions {
     pub is_root: bool,

@@ -106,8 +106,7 @@ fn parse_parameters(encoded_forms: &[&[u8]]) -> Result<Parameters, ApiError> {
         .flat_map(form_urlencoded::parse);
     Ok(pairs
         .map(|(name, value)| {
-            // Strip a byte order mark from policy documents, because some editors start a file with
-            // one.
+            // Some editors start a file with a byte order mark, so strip it from policy documents.
             let is_policy = name == "Policy" || name.ends_with("PolicyDocument");
             let text = value.strip_prefix('\u{feff}').filter(|_| is_policy);
             (name.into_owned(), text.unwrap_or(&value).to_owned())

@@ -1,9 +1,9 @@
 //! The APIs that share the S3 endpoint: IAM and STS (which use the AWS query protocol), the
 //! cluster's admin API, and the web console.
 //!
-//! Start with [`AdminConfig`], which adds these routes to a [`tenfour_s3::Server`]. This crate
-//! parses each request and verifies its signature; `iam`, `sts` and `admin` implement the
-//! operations, and [`console`] serves the console's pages.
+//! Start with [`AdminConfig`], which adds these APIs to a [`tenfour_s3::Server`]. The top-level
+//! modules parse each request and verify its signature. The `iam`, `sts` and `admin` modules
+//! implement the operations, and [`console`] serves the console's pages.
 
 mod admin;
 mod call;
@@ -45,7 +45,7 @@ use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::request::{host, session};
 use tokio::sync::Mutex;
 
-/// Memory limit shared by the bodies of all concurrent calls.
+/// Total memory for the request bodies of all concurrent API calls.
 const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 
 /// Handles IAM, STS and admin API calls.
@@ -96,10 +96,11 @@ impl ApiHandler {
     /// An S3 request cannot be mistaken for an API call:
     ///
     /// - S3 does not use URL-encoded form posts.
-    /// - ListBuckets has no `Action` parameter.
-    /// - The `-` in `/-/admin/` is not a valid bucket name.
-    /// - The path of a virtual-hosted request is an object key, so such a request is never treated
-    ///   as an admin API call.
+    /// - S3's `GET /` (ListBuckets) has no `Action` parameter.
+    /// - A path-style S3 request cannot start with `/-/admin/`, because `-` is not a valid bucket
+    ///   name.
+    /// - A virtual-hosted request is never treated as an admin API call, because its path is an
+    ///   object key.
     pub fn is_api_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::ADMIN_PATH_PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
@@ -219,8 +220,8 @@ impl ApiHandler {
         })
     }
 
-    /// Looks up the caller in the cached configuration. If the lookup fails, refreshes the
-    /// configuration and tries again.
+    /// Looks up the requester's identity in the cached cluster configuration. If the lookup fails,
+    /// refreshes the configuration and tries once more.
     async fn resolve_identity(
         &self,
         requester: &Requester,

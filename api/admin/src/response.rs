@@ -1,4 +1,5 @@
-//! XML responses and errors of the AWS query protocol. All text is escaped as it is written.
+//! XML responses and errors of the AWS query protocol, which IAM and STS use. All text is escaped
+//! as it is written.
 
 use crate::service::AwsService;
 use bytes::Bytes;
@@ -14,7 +15,8 @@ use tenfour_s3::response::xml;
 
 const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-amzn-requestid");
 
-/// A builder for a sequence of XML elements: the content of a response or of one element.
+/// Builds a sequence of sibling XML elements, for use as the content of a response or of a parent
+/// element.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Xml(String);
 
@@ -31,7 +33,7 @@ impl Xml {
         self.element(name, Self::text_node(text.as_ref()))
     }
 
-    /// Appends an element with text content, unless `text` is `None`.
+    /// Appends an element with text content. Does nothing if the content is `None`.
     pub fn optional_text_element(self, name: &str, text: Option<impl AsRef<str>>) -> Self {
         match text {
             Some(text) => self.text(name, text),

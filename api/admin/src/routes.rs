@@ -26,11 +26,11 @@ pub struct AdminConfig {
     pub identity_providers: Vec<IdentityProviderConfig>,
     pub deployment: Deployment,
     /// The metrics history for the console's charts. It stays empty unless a task runs
-    /// [`History::run_sampler`].
+    /// [`MetricsHistory::run_sampler`].
     pub history: MetricsHistory,
     /// The console's settings. Set only on the console's listener.
     pub console: Option<ConsoleConfig>,
-    /// The operator commands that the admin API can run; none by default.
+    /// The operator commands that the admin API can run. `None` by default.
     pub commands: Option<Arc<dyn CommandRegistry>>,
 }
 

@@ -10,7 +10,7 @@ pub enum AwsService {
 }
 
 impl AwsService {
-    /// Service name in a signature's credential scope.
+    /// Returns the service name as it appears in the credential scope of a SigV4 signature.
     pub fn name(self) -> &'static str {
         match self {
             Self::Iam => "iam",

@@ -1,6 +1,8 @@
-//! Verifies Signature Version 4 for IAM, STS and admin calls. The s3s library, which implements the
-//! S3 protocol, verifies only S3 requests. The signature is in the `Authorization` header or in the
-//! query. It covers the method, path, query, signed headers and body.
+//! Verifies AWS Signature Version 4 for IAM, STS and admin API calls. The s3s library cannot do
+//! this for us, because it verifies only S3 requests.
+//!
+//! The signature is in the `Authorization` header or in the query. It covers the method, path,
+//! query, signed headers and body.
 //!
 //! The credential scope may name any region, because IAM clients sign for us-east-1 regardless of
 //! the cluster's region.
@@ -32,7 +34,7 @@ pub struct SigningCredentials {
 /// The signature parameters of a request, not yet verified.
 struct SignatureParams {
     access_key: String,
-    /// `date/region/service/aws4_request`.
+    /// Has the form `date/region/service/aws4_request`.
     credential_scope: String,
     signed_headers: Vec<String>,
     signature: String,
@@ -42,8 +44,8 @@ struct SignatureParams {
     expires_in: Option<Duration>,
 }
 
-/// Verifies the signature, and returns the credentials that made it. Returns `None` for an unsigned
-/// call.
+/// Verifies the request's signature, and returns the credentials that signed it. Returns `None` for
+/// an unsigned request.
 pub async fn verify_signature(
     parts: &Parts,
     body: &[u8],
@@ -86,7 +88,7 @@ pub async fn verify_signature(
     }))
 }
 
-/// The error for an unknown access key or a disabled user.
+/// Returns the error for an unknown access key or a disabled user.
 pub fn unknown_key_error() -> ApiError {
     ApiError::new(
         "InvalidClientTokenId",
@@ -368,7 +370,7 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
     Ok(values.join(","))
 }
 
-/// Whether the signature was made with `secret_key`. Compares in constant time.
+/// Whether `params.signature` was made with `secret_key`. Compares in constant time.
 fn signature_matches(secret_key: &str, params: &SignatureParams, string_to_sign: &str) -> bool {
     let signature = hex::decode(&params.signature).unwrap_or_default();
     SigningKey::derive_for_scope(secret_key, &params.credential_scope)

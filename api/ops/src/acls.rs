@@ -32,8 +32,8 @@ pub fn acl_controls(settings: &BucketSettings) -> AclControls {
     }
 }
 
-/// Rejects grants to unknown users. Grantees are identified by access key id. The access keys of
-/// IAM users are not valid grantees, because IAM users get access only through policies.
+/// Rejects grants to unknown users. A grantee is identified by the access key id of a user that can
+/// own buckets. IAM users are not valid grantees, because they get access only through policies.
 fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), AclError> {
     let is_valid_grantee = |grantee_id: &str| {
         let identity = iam_directory(config).identity_for_key(grantee_id);
@@ -48,7 +48,8 @@ fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), A
 }
 
 /// Validates the requested ACL of a new object, and adds it to `headers` if the bucket has ACLs
-/// enabled. The default ACL, which grants access only to the object's writer, is not added.
+/// enabled. Adds nothing if the result is the default ACL, which grants access only to the object's
+/// writer.
 pub async fn apply_new_object_acl(
     backend: &dyn Backend,
     access_request: &AccessRequest,

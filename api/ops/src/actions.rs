@@ -1,5 +1,6 @@
 //! Maps S3 operations to IAM actions, following AWS's table "Actions, resources, and condition keys
-//! for Amazon S3". Only the bucket owner and root may perform operations that are not listed here.
+//! for Amazon S3". An operation that is not listed here is allowed only for the bucket owner and
+//! root.
 
 use crate::attributes::{LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER, TAGGING_HEADER};
 
@@ -14,7 +15,7 @@ pub const GET_OBJECT: &str = "s3:GetObject";
 pub const LIST_BUCKET: &str = "s3:ListBucket";
 /// Allows listing object versions, and thereby learning whether a version exists.
 pub const LIST_VERSIONS: &str = "s3:ListBucketVersions";
-/// Allows removing or shortening a governance-mode retention.
+/// Allows removing or shortening an Object Lock retention period in governance mode.
 pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
 /// Returns the actions that an operation requires, or `None` if this module does not list the
@@ -112,8 +113,8 @@ fn for_bucket_operation(operation: &str) -> Option<RequiredActions> {
     })
 }
 
-/// Returns the actions for bucket configuration operations such as lifecycle and encryption. Unlike
-/// the operation names, these action names do not contain "Bucket".
+/// Returns the actions for operations on bucket configurations, such as lifecycle and encryption.
+/// These action names omit the word "Bucket".
 fn for_configuration_operation(operation: &str) -> Option<RequiredActions> {
     Some(match operation {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],
@@ -202,8 +203,8 @@ pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) ->
     .collect()
 }
 
-/// Whether the authorization of `action` can depend on the existing object's ACL or tags
-/// (`s3:ExistingObjectTag`).
+/// Whether the authorization of `action` can depend on the existing object's ACL, or on its tags
+/// through the `s3:ExistingObjectTag` condition key.
 pub fn may_depend_on_existing_object(action: &str) -> bool {
     let action_matches = |prefix: &str, suffixes: &[&str]| {
         action.strip_prefix(prefix).is_some_and(|suffix| {

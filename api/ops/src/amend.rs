@@ -8,9 +8,9 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexSuccess};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of attempts to change the attributes. A failed attempt is retried only if the
-/// authorization depends on the object's tags or ACL. A policy change can create this dependency
-/// while an attempt is running. Each retry reads the object first.
+/// Maximum number of attempts to change the attributes. A failed attempt is retried only if
+/// authorization now needs the object's tags or ACL, which can happen if a policy changed during
+/// the attempt. The retry reads the object first.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Applies `change` to the given object version, or to the current version if `version` is `None`.
@@ -29,8 +29,8 @@ pub async fn change_attributes(
             &*reading::with_object_attributes_if_needed(backend, access_request, key, version)
                 .await?;
         let result = if access_request.is_object_absent() {
-            // The authorization assumed that the object does not exist, so the request must not
-            // modify an object that has been created since.
+            // The object was absent when the request was authorized. Fail, so that the request
+            // cannot modify an object that has been created since.
             Err(not_found_error(backend, access_request, key, version).await)
         } else {
             commit_attribute_change(backend, access_request, key, version, &change).await
@@ -81,8 +81,8 @@ async fn commit_attribute_change(
     version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    // Set by `build_command`, which may run more than once: whether versioning is enabled or
-    // suspended on the bucket.
+    // Whether the bucket's versioning is enabled or suspended. `build_command` sets this each time
+    // it runs.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);

@@ -1,7 +1,8 @@
 //! The attributes of an object version: tags, retention, legal hold, storage class, ACL and
-//! encryption parameters. While a write is in progress, the gateway carries the attributes in the
-//! object's header list. `split_attributes` separates them from the other headers when the object
-//! is stored.
+//! encryption parameters.
+//!
+//! While a write is in progress, the gateway carries the attributes in the object's header list.
+//! When the object is stored, `split_attributes` separates them from the other headers.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
@@ -22,13 +23,13 @@ pub const LEGAL_HOLD_HEADER: &str = "x-amz-object-lock-legal-hold";
 pub const STORAGE_CLASS_HEADER: &str = "x-amz-storage-class";
 const VERSION_ID_HEADER: &str = "x-amz-version-id";
 const TAGGING_COUNT_HEADER: &str = "x-amz-tagging-count";
-/// Internal header with the object's owner and ACL. Clients cannot set it, because it is not in the
-/// list of request headers that are stored with an object.
+/// Internal header with the object's owner and ACL. Clients cannot set it, because the gateway does
+/// not copy it from requests.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Internal header with the encryption parameters and the wrapped data key. Clients cannot set it.
 const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
-/// Internal header with the SSE-KMS key name exactly as the client specified it. Each part of a
-/// multipart upload is authorized against this name. Clients cannot set the header, and it is not
+/// Internal header with the SSE-KMS key name exactly as the client specified it. The name is needed
+/// to authorize each part of a multipart upload. Clients cannot set the header, and it is not
 /// stored with the object.
 const KMS_KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
 const CLIENT_ATTRIBUTE_HEADERS: [&str; 5] = [
@@ -42,8 +43,8 @@ const CLIENT_ATTRIBUTE_HEADERS: [&str; 5] = [
 /// The default storage class.
 pub const STANDARD_STORAGE_CLASS: &str = "STANDARD";
 /// Accepted storage classes. Objects of all classes are stored and served in the same way. Archive
-/// classes are rejected, because clients expect that objects in those classes must be restored
-/// before they can be read.
+/// classes are rejected, because clients expect to have to restore such objects before reading
+/// them.
 const STORAGE_CLASSES: [&str; 7] = [
     STANDARD_STORAGE_CLASS,
     "REDUCED_REDUNDANCY",
@@ -66,11 +67,11 @@ pub fn is_attribute_header(name: &str) -> bool {
     CLIENT_ATTRIBUTE_HEADERS.contains(&name)
 }
 
-/// Splits `make_headers` into the headers to store with the object and the parsed attributes.
+/// Splits `headers` into the ordinary headers to store with the object, and the parsed attributes.
 ///
 /// Parsing should not fail, because `parse_attributes` has already validated the client's headers.
-/// If it does fail, all attributes are dropped except the encryption parameters, without which the
-/// object would be unreadable.
+/// If it does fail, only the encryption parameters are kept, because the object would be unreadable
+/// without them.
 pub fn split_attributes(mut headers: Headers) -> (Headers, Attributes) {
     let attributes = parse_attributes(&headers).unwrap_or_else(|_| Attributes {
         encryption: encryption(&headers).map(Box::new),
@@ -134,13 +135,13 @@ pub fn set_kms_key_name(headers: &mut Headers, key_name: &str) {
         .push((KMS_KEY_NAME_HEADER.to_owned(), key_name.to_owned()));
 }
 
-/// Returns the name that `set_kms_key_name` recorded.
+/// Returns the SSE-KMS key name that the client specified.
 pub fn kms_key_name(headers: &Headers) -> Option<&str> {
     headers.get(KMS_KEY_NAME_HEADER)
 }
 
 /// Rejects attribute and encryption headers if the cluster's feature level is below
-/// `OBJECT_VERSIONING_LEVEL`. Below that level, processes of older releases may still run, and
+/// `OBJECT_VERSIONING_LEVEL`. Such a cluster may still run processes of an older release, which
 /// would store the attributes as ordinary headers.
 pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split_attributes(headers.clone()).1 != Attributes::default();
@@ -172,7 +173,7 @@ pub struct LevelTooLow {
     level: Level,
 }
 
-/// Encodes `attributes` into `make_headers`. The inverse of `split_attributes`.
+/// Encodes `attributes` and adds them to `headers`. The inverse of `split_attributes`.
 pub fn join_attributes(mut headers: Headers, attributes: &Attributes) -> Headers {
     let mut add_header = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
@@ -239,7 +240,7 @@ pub fn response_headers(
         .collect()
 }
 
-/// Parses and validates the attributes in `make_headers`.
+/// Parses and validates the attributes in `headers`.
 pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
     let retention = match (
         headers.get(LOCK_MODE_HEADER),
@@ -293,7 +294,7 @@ pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
     Ok(attributes)
 }
 
-/// Whether the headers request a retention or legal hold.
+/// Whether the headers set an Object Lock retention period or legal hold.
 pub fn requests_object_lock(headers: &Headers) -> bool {
     [LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER, LEGAL_HOLD_HEADER]
         .iter()
@@ -318,7 +319,7 @@ pub fn parse_retention_mode(name: &str) -> Result<RetentionMode, Rejection> {
     }
 }
 
-/// Returns the value of `LEGAL_HOLD_HEADER`.
+/// Formats a legal hold status as a value of `LEGAL_HOLD_HEADER`.
 pub fn legal_hold_status(is_held: bool) -> &'static str {
     if is_held { "ON" } else { "OFF" }
 }
@@ -340,7 +341,7 @@ fn parse_retain_until_date(text: &str) -> Result<u64, Rejection> {
     time_ms.ok_or_else(|| Rejection::new("InvalidArgument", message))
 }
 
-/// Encodes tags as a URL query: `name=value&…`.
+/// Encodes tags as a URL query: `key=value&…`.
 pub fn encode_tags(tags: &[(String, String)]) -> String {
     form_urlencoded::Serializer::new(String::new())
         .extend_pairs(tags)
@@ -399,7 +400,7 @@ pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Reje
     Ok(())
 }
 
-/// Whether an earlier tag has the same name as the tag at `index`.
+/// Whether an earlier tag has the same key as the tag at `index`.
 fn is_duplicate_tag(tags: &[(String, String)], index: usize) -> bool {
     let name = tags.get(index).map(|(name, _)| name);
     tags.iter()

@@ -1,9 +1,9 @@
 //! Reads many objects in one request. Used by `GetMany` in the native RDMA protocol, and by the
 //! `?bundle` extension of the S3 API.
 //!
-//! The object keys are looked up together. Each key is then authorized separately, against a
-//! cluster configuration no older than the lookup. Every key gets the result that a single GET
-//! would get.
+//! All object keys are looked up together. Each key is then authorized separately, against a
+//! cluster configuration that is at least as recent as the lookup. The result for each key is the
+//! same as for a single GET.
 
 use crate::encryption::{ReadScope, unlock_for_read};
 use crate::reading::{self, must_hide_absence};
@@ -17,11 +17,11 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Attributes, ObjectKey};
 
-/// Maximum number of objects that a batch opens concurrently. Applies only to objects that need
-/// their own metadata lookup or a call to the key management service.
+/// Maximum number of objects that a batch opens concurrently. The limit applies only to objects
+/// that need a separate metadata lookup or a call to the key management service.
 const CONCURRENT_OPENS_MAX: usize = 32;
-/// Approximate maximum size of a window: a run of objects whose data is fetched together and then
-/// sent.
+/// Approximate maximum size of a window. A window is a run of consecutive objects in the batch,
+/// whose data is fetched together and then sent to the client.
 const WINDOW_BYTES_MAX: u64 = 16 << 20;
 
 /// One read of a batch.
@@ -33,7 +33,8 @@ pub struct BatchRead {
 }
 
 impl BatchRead {
-    /// Authorizes the read. `attributes` is `None` if the object does not exist.
+    /// Authorizes the read, given the object's `attributes`. They are `None` if the object does not
+    /// exist.
     pub fn authorize(
         &self,
         config: &Config,
@@ -54,8 +55,8 @@ impl BatchRead {
 pub type OpenResult = Result<OpenObject, Rejection>;
 
 /// Authorizes the reads and opens their objects. All reads must have the same requester and bucket.
-/// Returns one result per element of `requested_reads`. An `Err` element, such as an invalid key, is passed
-/// through unchanged.
+/// Returns one result per element of `requested_reads`. An element that is already an error, for
+/// example because its key is invalid, is returned unchanged.
 pub async fn open_many(
     backend: &dyn Backend,
     requested_reads: &[Result<BatchRead, Rejection>],
@@ -174,17 +175,17 @@ async fn open_and_unlock(
     Ok(object)
 }
 
-/// Takes the next objects, up to a total of `WINDOW_BYTES_MAX`, and prefetches the start of their
-/// data. Takes at least one object, unless none remain. An object whose prefetch fails is replaced
-/// by the error.
+/// Takes the next objects from `remaining_objects`, up to a total of `WINDOW_BYTES_MAX`, and
+/// prefetches the start of each object's data. Takes at least one object, unless none remain. If an
+/// object's prefetch fails, the error replaces it in the result.
 pub async fn prefetch_next_window(
     backend: &dyn Backend,
     remaining_objects: &mut std::vec::IntoIter<OpenResult>,
 ) -> Vec<OpenResult> {
     let mut window_bytes = 0;
     let fitting_objects = remaining_objects.as_slice().iter().take_while(|result| {
-        // Allow for one extra CRC block per object, because storage nodes send whole blocks even if
-        // the range is unaligned.
+        // Count one extra CRC block per object. A CRC block is the unit of checksumming, and
+        // storage nodes send whole blocks even for an unaligned range.
         window_bytes += result.as_ref().map_or(0, |object| {
             object.range.1 - object.range.0 + CRC_BLOCK_BYTES as u64
         });

@@ -19,8 +19,8 @@ use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 /// metadata service batches commands that arrive together.
 const CONCURRENT_ABORTS_MAX: usize = 64;
 
-/// Returns the user who owns any bucket created by `identity`. This is `Identity::owner`, or root
-/// if that field is `None` (as for roles and IAM users).
+/// Returns the user who would own a bucket that `identity` creates. Roles and IAM users cannot own
+/// buckets, so for them this is root.
 pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User, AccessError> {
     let owner_user = identity
         .owner
@@ -32,8 +32,8 @@ pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User,
         .ok_or(AccessError::Denied)
 }
 
-/// Returns the requester's `bucket_owner` and that owner's buckets, sorted by name. If the owner is
-/// root, returns all buckets.
+/// Returns a bucket owner and its buckets, sorted by name. The owner is the requester, or root if
+/// the requester is a role or an IAM user. For root, returns all buckets.
 pub async fn list(
     backend: &dyn Backend,
     requester: &Requester,
@@ -79,8 +79,8 @@ pub async fn create(
     }
     let owner = bucket_owner(&config, &identity)?.access_key;
     let created_ms = now_ms();
-    // If the settings are the defaults, use `CreateBucket`, which every cluster feature level
-    // supports.
+    // Prefer `CreateBucket` for default settings. Unlike `CreateBucketWithSettings`, it is
+    // supported at every cluster feature level.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket {
             name,
@@ -101,7 +101,8 @@ pub async fn create(
     }
 }
 
-/// Authorizes the request against the latest configuration, and returns its bucket.
+/// Authorizes the request against the latest cluster configuration, and returns the requested
+/// bucket.
 pub async fn find(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -109,7 +110,8 @@ pub async fn find(
     Ok(access_request.check(&*backend.refresh_config().await?)?)
 }
 
-/// Authorizes the request against the latest configuration, and returns its bucket's settings.
+/// Authorizes the request against the latest cluster configuration, and returns the settings of the
+/// requested bucket.
 pub async fn authorized_settings(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -136,18 +138,20 @@ pub async fn change_settings(
 
 /// Deletes a bucket that has no objects, and aborts its multipart uploads, as S3 does.
 ///
-/// The bucket is first closed, which blocks further writes to it. Every metadata group is then
-/// checked for the bucket's objects. The bucket is removed if there are none, and reopened
-/// otherwise. If this gateway crashes after closing the bucket, the bucket stays closed until the
-/// next DeleteBucket.
+/// 1. Closes the bucket, which blocks further writes to it.
+/// 2. Asks every metadata group (a Raft group that holds part of the object index) whether it has
+///    objects of this bucket.
+/// 3. Deletes the bucket if there are none, and reopens it otherwise.
+///
+/// If this gateway crashes after step 1, the bucket stays closed until the next DeleteBucket.
 pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Result<(), OpError> {
     let Bucket {
         id: bucket_id,
         state,
         ..
     } = find(backend, access_request).await?;
-    // A bucket that is being imported from another store counts as not empty: some of its objects
-    // may not have been copied yet.
+    // Treat a bucket that is being imported from another store as not empty, because some of its
+    // objects may not have been copied yet.
     if backend
         .config()
         .bucket_settings(bucket_id)
@@ -219,9 +223,9 @@ async fn ensure_no_objects(
 
 /// Aborts all multipart uploads. Fails as soon as the bucket is found to contain an object.
 ///
-/// If an upload completes concurrently, the bucket is not deleted, but the uploads already aborted
-/// stay aborted. Closing the bucket first would prevent this race, but a closed bucket also rejects
-/// aborts.
+/// If an upload completes concurrently, DeleteBucket fails, but some other uploads may already have
+/// been aborted. Closing the bucket to writes first would prevent this race. That is not possible,
+/// because a closed bucket also rejects aborts.
 async fn abort_uploads(
     backend: &dyn Backend,
     access_request: &AccessRequest,

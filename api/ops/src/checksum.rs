@@ -1,8 +1,8 @@
 //! S3's five kinds of object checksum, and multipart ETags.
 //!
-//! Checksums are computed while the data is still in the CPU cache, regardless of how the data
-//! arrived. Each checksum costs one pass over the data, so a checksum is computed only if it was
-//! requested or must be stored.
+//! Callers compute checksums as the data arrives over any protocol, while it is still in the CPU
+//! cache. Each kind costs one pass over the data, so it is computed only if it was requested or
+//! must be stored.
 
 use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
@@ -19,7 +19,7 @@ pub const KINDS: [ChecksumKind; 5] = [
     ChecksumKind::Sha256,
 ];
 
-/// Returns the suffix that follows `x-amz-checksum-` in headers.
+/// Returns the kind's lower-case name, as it appears after `x-amz-checksum-` in a header name.
 pub const fn name(kind: ChecksumKind) -> &'static str {
     match kind {
         ChecksumKind::Crc32 => "crc32",
@@ -117,8 +117,8 @@ impl ChecksumHasher {
     }
 }
 
-/// Computes all required checksums of an object or part. CRC-64/NVME has no hasher (`None`),
-/// because the erasure encoder already computes it.
+/// Computes all required checksums of an object or part. The hasher for CRC-64/NVME is `None`,
+/// because the erasure encoder already computes that checksum.
 pub struct MultiChecksumHasher {
     hashers: Vec<(ChecksumKind, Option<ChecksumHasher>)>,
 }
@@ -149,7 +149,8 @@ impl MultiChecksumHasher {
             .for_each(|hasher| hasher.update(bytes));
     }
 
-    /// Returns the checksums. `digests` holds the erasure encoder's digests of the same data.
+    /// Returns the checksums. The CRC-64/NVME is taken from `digests`, which the erasure encoder
+    /// computed over the same data.
     pub fn finish(self, digests: &ComputedDigests) -> Vec<Checksum> {
         let finish_checksum = |(kind, hasher): (ChecksumKind, Option<ChecksumHasher>)| match hasher
         {
@@ -184,8 +185,9 @@ pub fn multipart_etag(part_etags: impl IntoIterator<Item = ETag>) -> ETag {
 /// Computes a multipart object's checksum from the length and checksum of each part. Returns `None`
 /// if a part has no checksum.
 ///
-/// If `is_full_object` is set, the result is the checksum of the object's data, which is possible
-/// only for CRCs. Otherwise, it is a checksum of the part checksums.
+/// If `is_full_object` is set, the result is the checksum of the object's whole data. Only CRCs can
+/// be combined in this way. Otherwise, the result is a composite checksum, which is computed over
+/// the concatenated part checksums.
 pub fn from_parts(
     kind: ChecksumKind,
     is_full_object: bool,

@@ -1,4 +1,5 @@
-//! Derives policy condition keys from a request's headers and tags, independently of the protocol.
+//! Derives IAM policy condition keys from a request's headers and tags. Used for both HTTP and RDMA
+//! requests.
 
 use crate::attributes::{
     LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, OBJECT_TAGS_MAX, RETAIN_UNTIL_HEADER,
@@ -11,7 +12,7 @@ use tenfour_outbound::percent::percent_decode;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Header names, each with the condition key that is set to the header's value.
+/// Maps a header name to the condition key that receives the header's value.
 const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
     ("user-agent", "aws:UserAgent"),
     ("referer", "aws:Referer"),
@@ -82,7 +83,7 @@ pub fn from_headers<T: AsRef<str>>(
         ));
     }
     let tagging_header = header_value(TAGGING_HEADER).unwrap_or_default();
-    // Parse at most one tag more than the limit, to bound the work that a client can cause.
+    // Stop after `OBJECT_TAGS_MAX + 1` tags, to bound the work that a client can cause.
     let tagging_header =
         form_urlencoded::parse(tagging_header.as_bytes()).take(OBJECT_TAGS_MAX + 1);
     condition_keys.extend(from_object_tags(
@@ -124,7 +125,7 @@ pub fn from_bucket_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<Con
     tags.flat_map(to_key_values).collect()
 }
 
-/// Returns `s3:VersionId` if the request names a version.
+/// Returns the `s3:VersionId` condition key if the request specifies a version.
 pub fn from_version_id(version_id: Option<&str>) -> Vec<ConditionKeyValue> {
     version_id
         .map(|id| ("s3:VersionId".to_owned(), id.to_owned()))
@@ -149,9 +150,9 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionKeyValue> 
     vec![(key.to_owned(), value)]
 }
 
-/// Returns `s3:ObjectCreationOperation`. It is `true` for operations that create an object. It is
-/// `false` for the multipart operations that cannot carry a precondition, so that a policy that
-/// requires conditional writes can exempt them.
+/// Returns the `s3:ObjectCreationOperation` condition key. Its value is `true` for operations that
+/// create an object, and `false` for the multipart operations that cannot carry a precondition. A
+/// policy that requires conditional writes can use the key to exempt the latter.
 pub fn from_operation(operation: &str) -> Vec<ConditionKeyValue> {
     let creates_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,

@@ -7,8 +7,8 @@ use tenfour_types::{ETag, Manifest};
 pub enum ETagMatch {
     /// `*`
     Any,
-    /// Matches any of these ETags. ETags that `parse_etag` rejects can never match, and are left
-    /// out.
+    /// Matches any of these ETags. Malformed ETags in the header are left out, because they can
+    /// never match.
     OneOf(Vec<ETag>),
 }
 
@@ -21,8 +21,8 @@ impl ETagMatch {
     }
 }
 
-/// Parses an unquoted ETag in canonical form: 32 hexadecimal digits and, for a multipart object,
-/// `-` and the part count.
+/// Parses an unquoted ETag, which consists of 32 hexadecimal digits. For a multipart object, they
+/// are followed by `-` and the part count, without leading zeros.
 pub fn parse_etag(text: &str) -> Option<ETag> {
     let parse_part_count = |count_text: &str| {
         count_text

@@ -1,14 +1,17 @@
-//! Server-side copies: the GET pipeline reads an object or range, and the PUT pipeline writes it,
-//! stripe by stripe.
+//! Server-side copies. The gateway's GET pipeline reads an object or range, and its PUT pipeline
+//! writes it, one erasure-coded stripe at a time.
 //!
-//! A copy rewrites the data, because the destination may be in another metadata group, and metadata
-//! groups do not share stripes. The data is verified when it is read and hashed again when it is
-//! written, so the copy's ETag and checksums are always recomputed.
+//! A copy cannot just refer to the source's stripes. Each stripe belongs to one metadata group (a
+//! partition of the object index), and the destination may be in another group. The data is
+//! verified when it is read and hashed again when it is written, so the destination's ETag and
+//! checksums are always recomputed.
 //!
-//! A copy is the only request that holds memory in one pipeline while it waits for memory in the
-//! other. Two measures prevent a deadlock. First, the number of concurrent copies is limited to
-//! what fits in the pipelines' memory. Second, the source's first stripe is moved to the heap
-//! before the PUT pipeline allocates memory. That frees the stripe's GET buffers.
+//! Each pipeline has its own bounded memory. A copy is the only request that holds memory in one
+//! pipeline while it waits for memory in the other. Two measures prevent a deadlock:
+//!
+//! - The number of concurrent copies is limited to what fits in the pipelines' memory.
+//! - The source's first stripe is moved to the heap before the PUT pipeline allocates memory. That
+//!   frees the stripe's GET buffers.
 
 use crate::checksum::MultiChecksumHasher;
 use crate::condition_keys;
@@ -35,13 +38,14 @@ use tokio::time::timeout;
 const CONCURRENT_COPIES_MAX: usize = 4;
 /// Pipeline memory needed per copy: one stripe being read and two being written, plus a margin.
 const COPY_MEMORY_BYTES: usize = 48 << 20;
-/// Maximum time that a copy waits for a permit when `CopyLimiter` has none left.
+/// Maximum time that a copy waits for a permit from `CopyLimiter`.
 const COPY_PERMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The source of a copy.
 #[derive(Clone)]
 pub struct CopySourceSpec {
-    /// Authorizes the read of the source. Names the requester and the source bucket.
+    /// The request to authorize for reading the source. It identifies the requester and the source
+    /// bucket.
     pub read_access_request: AccessRequest,
     pub key: ObjectKey,
     /// `None` for the current version.
@@ -114,8 +118,8 @@ impl CopyLimiter {
             .ok_or(OpError::Write(WriteError::Overloaded))
     }
 
-    /// Waits for a permit, and then copies the object. `make_target` derives the destination from
-    /// the source's manifest and attributes. Returns the result of the write, and the source's
+    /// Waits for a permit, and then copies the object. `make_target` is called with the source's
+    /// metadata, and returns the destination. Returns the result of the write, and the source's
     /// version id if it has one.
     pub async fn copy_with_permit<F>(
         &self,
@@ -237,8 +241,8 @@ impl RelaySource {
         self.read_error.map_or(write_error.into(), OpError::Read)
     }
 
-    /// Copies at least the first `prefetch_bytes` bytes (or all data, if there is less) to the
-    /// heap, so that the GET pipeline can free the buffers that held them.
+    /// Copies at least the first `prefetch_bytes` bytes to the heap, so that the GET pipeline can
+    /// free the buffers that held them. Copies all the data if there is less.
     async fn prefetch(&mut self, prefetch_bytes: usize) -> Result<(), ReadError> {
         let prefetch_bytes = usize::try_from(self.size)
             .unwrap_or(usize::MAX)

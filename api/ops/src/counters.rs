@@ -1,4 +1,8 @@
-//! Counters and stage timings of the data path. They are plain atomics, used only for reporting.
+//! Counters and stage timings of the gateway's data path. They are plain atomics, used only for
+//! reporting.
+//!
+//! Object data is erasure-coded in stripes. A stripe consists of 14 shards, which are stored on the
+//! storage nodes' disks.
 
 mod handles;
 mod named;
@@ -32,24 +36,24 @@ pub struct GatewayCounters {
     pub receive: StageTimings,
     /// Time spent on erasure coding and checksum computation.
     pub encode: StageTimings,
-    /// Time spent on MD5 hashing, mostly on dedicated threads. One execution of this stage hashes
-    /// one chunk from each of several request bodies in parallel.
+    /// Time spent on MD5 hashing, mostly on dedicated threads. Each execution of this stage hashes
+    /// several request bodies in parallel, advancing each by one chunk.
     pub hash: StageTimings,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
-    /// Each execution of the `hash` stage adds the number of bytes that it hashed per request body.
+    /// The sum, over all executions of the `hash` stage, of the bytes hashed per request body.
     /// `hash_bytes` divided by this value is the average number of bodies hashed in parallel.
     pub hash_step_bytes: AtomicU64,
     /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed.
     ///
     /// Small objects are packed together into a shared stripe. For such an object, this is the time
-    /// until the object is durable, including any wait for the previous shared stripe.
+    /// until it is durable. That includes any wait for the previous shared stripe to be written.
     pub fanout: StageTimings,
     /// Time spent writing stripes that are shared by small objects.
     pub pack: StageTimings,
     /// Time spent on commits to the metadata service.
     pub commit: StageTimings,
-    /// Time spent reading object manifests from the metadata service.
+    /// Time spent reading objects' metadata (their manifests) from the metadata service.
     pub lookup: StageTimings,
     /// Manifest reads that reused the result of an identical concurrent lookup.
     pub coalesced_lookups: AtomicU64,
@@ -63,7 +67,6 @@ pub struct GatewayCounters {
     pub coalesced_reads: AtomicU64,
     /// Requests to storage nodes that fetched several ranges at once, on behalf of a batched read.
     pub batched_fetches: AtomicU64,
-    /// Stripes that became durable.
     pub stripes: AtomicU64,
     /// Durable stripes that are shared by several small objects.
     pub shared_stripes: AtomicU64,
@@ -78,12 +81,12 @@ pub struct GatewayCounters {
     pub substitute_writes: AtomicU64,
     /// Extra shard reads issued because a shard read was slow.
     pub read_hedges: AtomicU64,
-    /// Stripe reads that reconstructed a data shard.
+    /// Stripe reads that had to reconstruct a data shard from the other shards.
     pub reconstructions: AtomicU64,
     /// Shards that were missing, damaged or did not match their digest.
     pub bad_shards: AtomicU64,
-    /// Direct reads: reads in which storage nodes were asked to write the data into the client's
-    /// memory.
+    /// Number of direct reads. In a direct read, storage nodes are asked to write the data straight
+    /// into the client's memory.
     pub direct_reads: AtomicU64,
     /// Bytes that nodes wrote directly into clients' memory.
     pub direct_bytes: AtomicU64,
@@ -108,8 +111,8 @@ pub struct GatewayCounters {
     /// Encrypted chunks that failed to decrypt because of corruption or a wrong key. No data from
     /// these chunks was served.
     pub decryption_failures: AtomicU64,
-    /// Requests that nodes rejected because this gateway's cluster map was stale. Each was retried
-    /// with a newer map.
+    /// Requests that storage nodes rejected because this gateway's cluster map was stale. The
+    /// gateway retried each of them with a newer map.
     pub stale_map_rejections: AtomicU64,
     /// Requests that timed out waiting for memory.
     pub memory_timeouts: AtomicU64,
@@ -117,12 +120,12 @@ pub struct GatewayCounters {
     pub events_delivered: AtomicU64,
     /// Failed attempts to deliver an event. Each is retried.
     pub events_failed: AtomicU64,
-    /// Shards and bytes by transport.
+    /// Shards and bytes exchanged with the storage nodes, by transport.
     pub traffic: TrafficByTransport,
     /// Counters for HTTP requests that ask for their body to be transferred by RDMA.
     pub rdma_tokens: Arc<RdmaTokenCounters>,
     pub object_handles: Arc<HandleCounters>,
-    /// Versions and uploads examined by lifecycle scans.
+    /// Object versions and multipart uploads examined by lifecycle scans.
     pub lifecycle_rows_scanned: AtomicU64,
     /// Current object versions that lifecycle rules expired.
     pub lifecycle_expired_objects: AtomicU64,
@@ -141,7 +144,7 @@ impl GatewayCounters {
         let mut values = Vec::new();
         let mut add_counter =
             |name: String, value: &AtomicU64| values.push((name, value.load(Ordering::Relaxed)));
-        // Hashing overlaps the pipeline's stages, so `stages` does not list it.
+        // `stages` omits hashing, because hashing runs concurrently with the other stages.
         for (name, stage) in self.stages().into_iter().chain([("hash", &self.hash)]) {
             add_counter(format!("{name}_times"), &stage.count);
             add_counter(format!("{name}_wall_nanos"), &stage.wall_nanos);
@@ -223,8 +226,8 @@ impl GatewayCounters {
     }
 }
 
-/// Counters for HTTP requests that carry an RDMA token: a header that describes client memory, so
-/// that the body can be transferred by RDMA.
+/// Counters for HTTP requests that carry an RDMA token. The token is a header that describes the
+/// client's memory, so that the body can be transferred by RDMA.
 #[derive(Debug, Default)]
 pub struct RdmaTokenCounters {
     /// Objects and parts received by RDMA.
@@ -233,7 +236,8 @@ pub struct RdmaTokenCounters {
     pub gets: AtomicU64,
     /// Bytes transferred in either direction.
     pub bytes: AtomicU64,
-    /// Requests that were not served by RDMA: they got a 501, or fell back to an HTTP body.
+    /// Requests whose token was declined. They got a 501 response, or their body was transferred
+    /// over HTTP.
     pub declined_requests: AtomicU64,
     pub failed_transfers: AtomicU64,
 }

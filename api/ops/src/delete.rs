@@ -19,16 +19,16 @@ const CONCURRENT_DELETES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteRequest {
     pub key: ObjectKey,
-    /// The version to delete permanently. If `None`, deletes the current object; in a versioned
-    /// bucket, this adds a delete marker and keeps all versions.
+    /// The version to delete permanently. If `None`, the current object is deleted. In a versioned
+    /// bucket, that only adds a delete marker, and keeps all versions.
     pub version: Option<VersionRef>,
     pub conditions: DeleteConditions,
-    /// Whether to bypass governance-mode retention.
+    /// Whether to bypass Object Lock retention in governance mode.
     pub bypass_governance: bool,
 }
 
 impl DeleteRequest {
-    /// Returns a deletion of the current object without preconditions.
+    /// Returns a request to delete the current object, without preconditions.
     pub fn unconditional(key: ObjectKey) -> Self {
         Self {
             key,
@@ -57,9 +57,9 @@ impl DeleteRequest {
             EventKind::Deleted
         };
         let notification = bucket.notification_for_change(event_kind, &key, deleted_at_ms);
-        // Prefer the simpler `DeleteObject` command, because every cluster feature level supports
-        // it. That command requires an unversioned bucket, no event notification, and no condition
-        // other than `conditions.object`.
+        // Prefer the simpler `DeleteObject` command, because clusters at every feature level
+        // support it. It can be used only if the bucket is unversioned, no event notification is
+        // due, and the only condition is `conditions.object`.
         if notification.is_none()
             && !bucket.is_versioned()
             && has_only_object_precondition
@@ -121,8 +121,8 @@ pub async fn delete_one(
         bypass_governance,
         ..deletion.clone()
     };
-    // Set by `build_command`, which may run more than once: whether versioning is enabled or
-    // suspended on the bucket.
+    // Whether the bucket's versioning is enabled or suspended. `build_command` sets this each time
+    // it runs.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);

@@ -1,10 +1,10 @@
-//! The interface for direct reads between a protocol front end and the gateway's data path. In a
-//! direct read, storage nodes write an object's bytes into the client's memory
+//! Types for direct reads, shared by the protocol front ends and the gateway's data path. In a
+//! direct read, storage nodes write an object's bytes straight into the client's memory
 //! ([`tenfour_types::direct`]).
 //!
-//! The requested range is split into chunks. The data path knows which node holds each chunk, and
-//! tells the nodes to send them. The front end obtains a destination in the client's memory for
-//! each chunk. If no node delivers a chunk, the front end sends it instead. The two sides interact
+//! The requested range is split into chunks. The front end obtains a destination in the client's
+//! memory for each chunk. The data path knows which node holds each chunk, and tells that node to
+//! send it. If a chunk is not delivered, the front end sends it instead. The two sides interact
 //! through [`DirectStripe`](crate::transfer::DirectStripe).
 
 use tenfour_rdma::Provider;
@@ -12,8 +12,8 @@ use tenfour_types::direct::DirectReadSupport;
 
 /// Default for [`DirectReadSettings::min_bytes`].
 pub const MIN_BYTES_DEFAULT: u64 = 1 << 20;
-/// Default for [`DirectReadSettings::window_bytes`]: five full stripes, which is enough to keep a
-/// 400 Gbit/s port busy for the 1 ms that a disk read takes.
+/// Default for [`DirectReadSettings::window_bytes`]. This is five full stripes, which is enough to
+/// keep a 400 Gbit/s port busy for the 1 ms that a disk read takes.
 pub const WINDOW_BYTES_DEFAULT: u32 = 50 << 20;
 
 /// A gateway's limits for direct reads.
@@ -21,9 +21,8 @@ pub const WINDOW_BYTES_DEFAULT: u32 = 50 << 20;
 pub struct DirectReadSettings {
     /// Minimum range size for a direct read. Shorter ranges pass through the gateway.
     pub min_bytes: u64,
-    /// Maximum number of bytes that nodes have been told to send to one client but have not
-    /// delivered yet. This limits incast congestion at the client's network port. Zero disables
-    /// direct reads.
+    /// Maximum number of bytes in flight from the storage nodes to one client. This limits incast
+    /// congestion at the client's network port. Zero disables direct reads.
     pub window_bytes: u32,
 }
 
@@ -50,10 +49,10 @@ impl Default for DirectReadSettings {
 /// How storage nodes reach a client in a direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientRoute {
-    /// The client connects to each node's listener for this transport.
+    /// Each node listens on the given transport, and the client connects to it.
     NodeListener(Provider),
-    /// The nodes write to the client's RDMA dynamically connected (DC) target, so the client needs
-    /// no connection to them.
+    /// The nodes use the RDMA dynamically connected (DC) transport to write to the client, so the
+    /// client does not need to connect to them.
     DcTarget,
 }
 
@@ -65,7 +64,7 @@ impl ClientRoute {
         }
     }
 
-    /// Returns the node's endpoints that a client on this route may connect to.
+    /// Returns those of the node's endpoints that use this route's transport.
     pub fn endpoints(self, node_support: &DirectReadSupport) -> impl Iterator<Item = &String> {
         let scheme = match self {
             Self::NodeListener(Provider::Shm) => Some("shm"),

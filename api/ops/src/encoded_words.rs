@@ -1,4 +1,5 @@
-//! Encodes non-ASCII metadata in headers as S3 does (RFC 2047): `=?UTF-8?B?w6Q=?=` is `ä`.
+//! Encodes non-ASCII object metadata in HTTP headers as S3 does, using the "encoded words" of RFC
+//! 2047. For example, `ä` becomes `=?UTF-8?B?w6Q=?=`.
 //!
 //! Objects store the decoded text, whether it arrived as raw UTF-8 or as encoded words. Responses
 //! use encoded words, because many SDKs read headers as ASCII or Latin-1.
@@ -47,8 +48,9 @@ fn split_at_first(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) 
     text.split_at(text.find(predicate).unwrap_or(text.len()))
 }
 
-/// Decodes `=?charset?encoding?text?=`. Rejects a word whose text has control characters, since
-/// those could not be returned in a header.
+/// Decodes `=?charset?encoding?text?=`. Returns `None` if the word is malformed. Also returns
+/// `None` if the decoded text has control characters, because a response header could not carry
+/// them.
 fn decode_word(token: &str) -> Option<String> {
     let mut fields = token.strip_prefix("=?")?.strip_suffix("?=")?.splitn(3, '?');
     let (charset, encoding, encoded_text) = (fields.next()?, fields.next()?, fields.next()?);

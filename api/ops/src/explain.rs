@@ -14,8 +14,8 @@ use thiserror::Error;
 const SOURCE_IP_KEY: &str = "aws:SourceIp";
 /// Condition keys that only the gateway may set.
 const RESERVED_CONDITION_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
-/// Maximum number of action names that `intern_action` keeps. Their memory is never freed. Only a
-/// few hundred real actions exist.
+/// Maximum number of distinct action names that `intern_action` keeps. A limit is needed because
+/// their memory is never freed. Only a few hundred real actions exist.
 const INTERNED_ACTIONS_MAX: usize = 2000;
 /// Maximum length of an action name, in bytes.
 const ACTION_BYTES_MAX: usize = 128;
@@ -30,8 +30,8 @@ pub struct ExplainQuery {
     /// The resource's ARN, such as `arn:aws:s3:::bucket/key`, or `*` if the action has no specific
     /// resource.
     pub resource: String,
-    /// The request's condition keys. The time cannot be set, and is always the current time. The
-    /// source address defaults to 127.0.0.1.
+    /// The request's condition keys. `aws:SourceIp` defaults to 127.0.0.1. The time keys cannot be
+    /// set, because the current time is always used.
     pub condition_keys: Vec<(String, String)>,
 }
 
@@ -130,8 +130,9 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     }
 }
 
-/// Interns an action name, because authorization needs a `&'static str`. Each distinct name is
-/// leaked once. Returns `None` if the name is too long or too many names have been interned.
+/// Interns an action name, because authorization needs a `&'static str`. The memory of each
+/// distinct name is leaked once. Returns `None` if the name is too long or too many names have been
+/// interned.
 fn intern_action(action: &str) -> Option<&'static str> {
     static INTERNED_ACTIONS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut interned_actions = INTERNED_ACTIONS.lock();
@@ -146,7 +147,8 @@ fn intern_action(action: &str) -> Option<&'static str> {
     Some(interned_action)
 }
 
-/// Evaluates an action outside S3, such as an IAM action. Only the identity's own policies apply.
+/// Evaluates an action that is not an S3 action, such as `iam:CreateUser`. Only the user's own
+/// policies apply.
 fn explain_non_s3_action(
     config: &Config,
     requester: &Requester,
@@ -186,7 +188,7 @@ fn explain_non_s3_action(
     })
 }
 
-/// Returns the record of an enabled access key. `name` is an access key id or a user name. For a
+/// Returns the record of an enabled access key, given either the key's id or a user name. For a
 /// user name, returns that user's first enabled key.
 fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
     let is_enabled = |user: &&User| user.enabled;

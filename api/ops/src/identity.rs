@@ -1,8 +1,8 @@
-//! A version's identity: the version id, modification time, ETag and checksums that it keeps when
-//! it is copied from another store.
+//! The identity of an object version consists of its version id, modification time, ETag and
+//! checksums. A version keeps its identity when it is copied from another S3 store.
 //!
-//! Like the [attributes](crate::attributes), the identity is passed in the headers of a PUT or a
-//! multipart upload. A write with an identity is committed with
+//! Like the object's [attributes](crate::attributes), the identity is passed in the headers of a
+//! PUT or a multipart upload. A write with an identity is committed with
 //! [`IndexCommand::InsertCopiedVersion`]. If the key already has a version with the same id, the
 //! write fails with `PreconditionFailed` and changes nothing.
 
@@ -14,8 +14,8 @@ use tenfour_types::{
     Attributes, Checksum, ETag, Headers, Manifest, ObjectKey, StripeRow, VersionId, VersionRef,
 };
 
-/// Internal header that carries a `VersionIdentity` as JSON. Clients cannot set it, because it is
-/// not one of the request headers that are stored with an object.
+/// Internal header that carries a `VersionIdentity` as JSON. Clients cannot set it, because the
+/// gateway does not copy it from requests.
 const IDENTITY_HEADER: &str = "x-tenfour-identity";
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -49,8 +49,8 @@ impl VersionIdentity {
         serde_json::from_str(headers.get(IDENTITY_HEADER)?).ok()
     }
 
-    /// Builds the command that commits a version with this identity. The bucket's default retention
-    /// does not apply: a copy has the retention of its original.
+    /// Builds the metadata command that commits a version with this identity. The bucket's default
+    /// retention is not applied, because a copied version keeps the retention of its original.
     pub fn build_insert_command(
         &self,
         bucket: &AuthorizedBucket,
@@ -113,8 +113,8 @@ impl VersionIdentity {
     }
 }
 
-/// Serializes a version id as text, in the format of a listing's version id marker. The serde
-/// encoding of `VersionId` is designed for postcard, not JSON.
+/// Serializes a version id as text, in the format that ListObjectVersions uses for
+/// `VersionIdMarker`. The default serde encoding of `VersionId` is designed for postcard, not JSON.
 mod as_marker {
     use super::{VersionId, VersionRef};
     use serde::de::Error as _;

@@ -1,11 +1,11 @@
 //! Records when each access key was last used, and for which service.
 //!
-//! A gateway records each access key's use at most every 15 minutes, so the recorded time may be up
-//! to 15 minutes before the actual last use.
+//! A gateway updates an access key's usage record at most every 15 minutes. The recorded time may
+//! therefore be up to 15 minutes before the actual last use.
 //!
-//! A usage record is an empty object named after the access key, in a bucket that clients cannot
-//! address. The records are not part of the cluster configuration, because every configuration
-//! change is sent to every gateway.
+//! A usage record is an empty object named after the access key, in an internal bucket that clients
+//! cannot access. Keeping the records in the cluster configuration would be too expensive, because
+//! every configuration change is sent to every gateway.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorize, AuthorizedBucket};
@@ -22,14 +22,14 @@ use tenfour_types::{
 };
 use tokio::sync::Semaphore;
 
-/// The internal bucket for usage records. Ids of client buckets start at 1.
+/// The internal bucket for usage records. The ids of ordinary buckets start at 1.
 pub const USAGE_BUCKET_ID: BucketId = BucketId(0);
 /// Minimum interval between two updates of an access key's record.
 const RECORD_INTERVAL: Duration = Duration::from_mins(15);
-/// Replaces `RECORD_INTERVAL` after a failed write. The write is retried at the access key's next
-/// use after this delay.
+/// Minimum delay before a failed write of a usage record is retried. The retry happens the next
+/// time that the access key is used.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
-/// Maximum number of concurrent writes.
+/// Maximum number of usage records that are written concurrently.
 const CONCURRENT_WRITES_MAX: usize = 4;
 /// Maximum number of access keys in `next_write_times`. The map is cleared when it is full. Each
 /// access key is then recorded again on its next use.
@@ -52,11 +52,11 @@ pub struct LastUse {
     pub used_at_ms: u64,
     /// `s3`, `iam` or `sts`.
     pub service: String,
-    /// The region that the request was signed for.
+    /// The region of the gateway that served the request.
     pub region: String,
 }
 
-/// Records the use of access keys on one front end. Clones share state.
+/// Records the use of access keys for one protocol front end. Clones share state.
 #[derive(Clone)]
 pub struct KeyUsageRecorder {
     backend: Arc<dyn Backend>,
@@ -170,7 +170,7 @@ pub async fn fetch_last_use(
     Ok(parse_last_use(response))
 }
 
-/// Builds the query for an access key's record in [`USAGE_BUCKET_ID`]. `object_key` is the access key id.
+/// Builds the metadata query for an access key's usage record. `object_key` is the access key id.
 pub fn last_use_query(object_key: &ObjectKey) -> IndexQuery {
     IndexQuery::Object {
         bucket: USAGE_BUCKET_ID,

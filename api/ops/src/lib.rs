@@ -1,14 +1,17 @@
 //! S3 operations, independent of the protocol that carries them: authorization, buckets, listings,
-//! copies and multipart uploads. The crate also has the [`audit`] log, [`counters`] and [`trace`]s
-//! that all protocol front ends share.
+//! copies and multipart uploads. The protocol front ends (HTTP and RDMA) call into this crate. They
+//! also share its [`audit`] log, [`counters`] and [`trace`]s.
 //!
-//! Start with [`Backend`], the interface between the front ends and the data path, and with
-//! [`transfer`], the types used in that interface. [`requester`] authorizes requests.
+//! Start with [`Backend`], the interface between the front ends and the data path. [`transfer`] has
+//! the types used in that interface, and [`requester`] authorizes requests.
 //!
-//! Invariant: a request is never authorized against a configuration (buckets and users) older than
-//! the one in effect when its result was produced. A command or query is therefore authorized again
-//! whenever a newer configuration is seen. [`Backend`] does this for requests to the metadata
-//! groups that hold objects.
+//! Metadata is stored in Raft groups, called metadata groups. Group 0 holds the cluster
+//! configuration (buckets and users), and the other groups hold objects.
+//!
+//! Invariant: the configuration that authorizes a request is at least as new as the one in effect
+//! when the request's result was produced. A command or query is therefore authorized again
+//! whenever a newer configuration is seen. [`Backend`] does this for requests to the groups that
+//! hold objects.
 
 pub mod acls;
 pub mod actions;
@@ -75,12 +78,12 @@ use tenfour_types::direct::DirectReadTicket;
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 use thiserror::Error;
 
-/// The services that the operations use: the data pipelines and the metadata service. Implemented
-/// by `tenfour_gateway::Gateway`, and by a reference model in the tests.
+/// The services that the operations use: the PUT and GET pipelines, and the metadata service.
+/// Implemented by `tenfour_gateway::Gateway`, and by a reference model in the tests.
 #[async_trait::async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// Returns the free memory of the data pipelines, in bytes. Front ends call this at startup,
-    /// when the result equals the pipelines' total memory budget.
+    /// Returns the free memory of the PUT and GET pipelines, in bytes. Front ends call this at
+    /// startup, when no memory is in use, to learn the total budget.
     fn memory_bytes(&self) -> usize {
         usize::MAX
     }
@@ -92,7 +95,8 @@ pub trait Backend: Send + Sync + 'static {
     fn is_draining(&self) -> bool {
         false
     }
-    /// Returns the gateway state that the admin API needs, or `None` in the reference model.
+    /// Returns the gateway state that the admin API needs. The tests' reference model returns
+    /// `None`.
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
         None
     }
@@ -123,7 +127,8 @@ pub trait Backend: Send + Sync + 'static {
     fn issue_ticket(&self, _session: u64, _expires_s: u64) -> Option<DirectReadTicket> {
         None
     }
-    /// Returns the cluster's feature level: the level that all of its processes support.
+    /// Returns the cluster's feature level, which is the highest level that all of its processes
+    /// support.
     fn feature_level(&self) -> Level {
         Level::NEWEST
     }
@@ -132,7 +137,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Fetches the latest configuration with a linearizable read.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
     /// Fails if completing a multipart upload to `key` would exceed a quota on the number of
-    /// objects. Byte quotas are not checked here, because the parts were already counted.
+    /// objects. Byte quotas are not checked here, because the parts were counted when they were
+    /// uploaded.
     async fn check_quota_for_completion(
         &self,
         _authorizer: &dyn Authorize,
@@ -175,14 +181,14 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<BatchLookup, ReadError> {
         Ok(BatchLookup::skipped(self.config(), reads.len()))
     }
-    /// Prefetches several object bodies, batching the requests to the storage nodes. None of the
-    /// bodies may have been read yet. Returns one result per body; a body whose prefetch failed
-    /// must not be read.
+    /// Starts fetching the data of several objects, batching the requests to the storage nodes.
+    /// `bodies` must not have been read from yet. Returns one result per body. Do not read a body
+    /// whose prefetch failed.
     async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
         vec![Ok(()); bodies.len()]
     }
-    /// Waits until the version has been imported into this cluster. Call it for a version that [is
-    /// still served from the import source](OpenObject::is_from_import_source).
+    /// Copies the version into this cluster from the store that its bucket is being imported from,
+    /// and waits for the copy. Call it if [`OpenObject::is_from_import_source`] is true.
     async fn fetch_imported(
         &self,
         _authorizer: &dyn Authorize,
@@ -224,7 +230,7 @@ pub trait Backend: Send + Sync + 'static {
         command: ClusterCommand,
     ) -> Result<tenfour_metadata_client::api::cluster::ClusterSuccess, OpError>;
     fn index_groups(&self) -> Vec<MetaGroupId>;
-    /// Returns the length of a day in lifecycle rules, which tests can shorten.
+    /// Returns the duration that lifecycle rules treat as one day. Tests can shorten it.
     fn lifecycle_day(&self) -> Duration {
         lifecycle::DEFAULT_DAY_LENGTH
     }
@@ -248,7 +254,7 @@ pub struct AdminHandles<'a> {
 /// Selects the metadata group for a query.
 #[derive(Debug, Clone, Copy)]
 pub enum GroupSelector<'a> {
-    /// The metadata group that holds this object key, in the bucket that the authorizer resolves.
+    /// The metadata group that holds this object key. The query's authorizer determines the bucket.
     ForKey(&'a ObjectKey),
     Id(MetaGroupId),
 }
@@ -276,7 +282,8 @@ pub enum OpError {
     BucketClosing,
     #[error("no such key")]
     NoSuchKey,
-    /// A retention or legal hold prevents deleting the version or shortening its retention.
+    /// An Object Lock retention period or legal hold prevents deleting the version or shortening
+    /// its retention.
     #[error("the object version is locked by a retention period or legal hold")]
     Locked,
     /// The operation needs an object's attributes, but the version is a delete marker, which has
@@ -342,8 +349,8 @@ impl From<IndexRejection> for OpError {
             // DeleteBucket has closed the bucket to writes. Report a temporary error, because the
             // bucket is reopened if it turns out not to be empty.
             IndexRejection::BucketClosed => Self::BucketClosing,
-            // The metadata group no longer remembers its reply to this command, so the command may
-            // or may not have been applied.
+            // The command was retried after the metadata group had discarded its stored reply. The
+            // command may or may not have been applied.
             IndexRejection::BelowWatermark => Self::OutcomeUnknown,
             other => Self::Metadata(other.to_string()),
         }

@@ -11,11 +11,11 @@ use tenfour_metadata_client::api::{Config, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 
-/// Request header that another cluster sends when it lists a bucket in order to import it. See
-/// [`check_import_source`].
+/// Request header that another cluster sends when it lists a bucket in order to import the bucket's
+/// objects. See [`check_import_source`].
 pub const IMPORT_HEADER: &str = "x-tenfour-import";
-/// Maximum number of attempts to read a page. A page is read again if buckets or users changed
-/// while it was being read.
+/// Maximum number of attempts to read a page. A page may have to be read again if the cluster
+/// configuration (buckets and users) changed during the read.
 const ATTEMPTS_MAX: usize = 4;
 /// The first byte of a continuation token.
 const TOKEN_FORMAT_VERSION: u8 = 1;
@@ -111,9 +111,9 @@ where
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
-        // Also retry if an import from another store into this bucket started or ended meanwhile. A
-        // page read before this gateway knew of the import lacks the keys that exist only in the
-        // other store.
+        // Keep the page only if the new configuration still authorizes it for the same bucket, and
+        // no import from another store into this bucket has started or ended. A page that was read
+        // before this gateway knew of an import lacks the keys that exist only in the other store.
         let is_importing = |config: &Config| {
             config
                 .bucket_settings(bucket.id)
@@ -132,8 +132,8 @@ where
     ))
 }
 
-/// Fails if another store's data is being imported into the bucket. Such a bucket cannot be the
-/// source of an import, because two buckets that import from each other would forward requests in a
+/// Checks that another cluster may import from this bucket. Fails if the bucket is itself importing
+/// from another store, because two buckets that import from each other would forward requests in a
 /// loop. Only listings need this check, because an import lists a key before it reads it.
 pub async fn check_import_source(
     backend: &dyn Backend,

@@ -10,15 +10,14 @@ pub enum NotReady {
     Stopping,
     #[error("metadata group {0} is not responding")]
     MetadataGroupUnavailable(MetaGroupId),
-    /// The cluster's placement groups have not been created yet.
+    /// The placement groups, which assign data to disks, have not been created yet.
     #[error("no placement groups exist yet: run `tenfour admin lay-groups` once")]
     NoPlacementGroups,
-    /// Too few storage nodes are reachable to read any placement group.
+    /// Too few storage nodes are reachable to read any object.
     #[error("only {connected} of {total} nodes are reachable, too few to read any object")]
     TooFewNodes {
-        /// Nodes that this gateway is connected to.
         connected: usize,
-        /// Nodes in the cluster map.
+        /// Number of storage nodes in the cluster map.
         total: usize,
     },
     /// Audit logging is mandatory, and the audit log cannot be written.

@@ -1,5 +1,5 @@
 //! S3 bucket notification configuration: which object changes produce events, and where the events
-//! are sent.
+//! are sent. An event target is a destination, such as a webhook or a NATS server.
 //!
 //! Invariant: no two rules of a bucket match the same change.
 
@@ -16,9 +16,8 @@ use thiserror::Error;
 pub const DOCUMENT_NAME: &str = "notification";
 /// Maximum number of rules per bucket.
 const RULES_MAX: usize = 100;
-/// Maximum length of a prefix or suffix, in bytes.
+/// Maximum length of a rule's key prefix or suffix.
 const FILTER_BYTES_MAX: usize = 1024;
-/// Maximum length of a rule id, in characters.
 const ID_CHARS_MAX: usize = 255;
 
 /// All event names that S3 defines. Rules may use any of them, including those that Tenfour never
@@ -73,15 +72,14 @@ pub const fn event_name(kind: EventKind) -> &'static str {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NotificationRules(pub Vec<NotificationRule>);
 
-/// Sends the listed events to an event target (such as a webhook), for keys that match the prefix
-/// and suffix.
+/// Sends the listed events to an event target, for object keys that match the prefix and suffix.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NotificationRule {
     /// Unique within the bucket.
     pub id: String,
     /// The event target's ARN, as built by [`event_target_arn`].
     pub arn: String,
-    /// Event names; a trailing `*` matches a whole category.
+    /// Event names. A trailing `*` matches a whole category.
     pub events: Vec<String>,
     /// URL-encoded key prefix.
     pub prefix: Option<String>,
@@ -111,8 +109,8 @@ pub enum RuleError {
     TooManyRules,
 }
 
-/// Returns an event target's ARN. It has the form of an SQS queue ARN, which allows any name.
-/// `target_kind` is the target's type, such as `webhook` or `nats`.
+/// Returns an event target's ARN. The ARN has the format of an SQS queue ARN, because that format
+/// allows any name. `target_kind` is the target's type, such as `webhook` or `nats`.
 pub fn event_target_arn(target_name: &str, target_kind: &str) -> String {
     format!("arn:tenfour:sqs::{target_name}:{target_kind}")
 }
@@ -141,9 +139,11 @@ impl NotificationRules {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Returns the rule that matches a change. The key is first compared with the URL-decoded
-    /// prefixes and suffixes. If no rule matches, the key is compared with their literal text, so
-    /// that a filter written without encoding, such as `c++/`, still produces events.
+    /// Returns the rule that matches a change to the object `key`.
+    ///
+    /// The rules' prefixes and suffixes should be URL-encoded, so they are decoded before the
+    /// comparison. If no rule matches that way, they are compared again without decoding. A filter
+    /// that was written without encoding, such as `c++/`, therefore still produces events.
     pub fn find_matching_rule(
         &self,
         kind: EventKind,
@@ -240,7 +240,7 @@ fn decode_filter(filter: &str) -> Cow<'_, str> {
         .map_or(Cow::Borrowed(filter), Cow::Owned)
 }
 
-/// Whether two event names, which may end in `*`, match a common event.
+/// Whether some event matches both names. Either name may end in the wildcard `*`.
 fn events_overlap(first: &str, second: &str) -> bool {
     let wildcard_covers = |pattern: &str, name: &str| {
         pattern

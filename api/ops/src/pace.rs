@@ -1,7 +1,7 @@
 //! Protection against slow clients: an idle timeout and a minimum transfer rate for request bodies.
 //!
-//! During a shortage, slow bodies are aborted sooner. This is called eviction. A shortage lasts
-//! while other requests are stalled waiting for memory or connections.
+//! A shortage means that other requests are stalled waiting for memory or connections. During a
+//! shortage, slow bodies are aborted sooner, to free their resources. This is called eviction.
 //!
 //! Only time spent waiting for the client counts, not time spent waiting for storage.
 
@@ -14,16 +14,20 @@ use tokio::time::{Instant, timeout};
 
 /// Maximum idle time within a request body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The transfer rate is measured over consecutive windows. A window ends after this much time spent
-/// waiting for the client. The minimum rate is not enforced at the end of the first window.
+/// The transfer rate is measured over consecutive windows. A window ends after this much time has
+/// been spent waiting for the client. The first window is exempt from the minimum rate, except
+/// during a shortage.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Minimum average rate in a window, in bytes per second spent waiting for the client.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
-/// More lenient limits for object data, which may share a slow link with other transfers.
+/// Object data gets a longer window and a lower minimum rate, because it may share a slow network
+/// link with other transfers.
 const OBJECT_RATE_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_MIN_BYTES_PER_SECOND: u64 = 1 << 10;
-/// During a shortage, a body is evicted once it has been idle for this long. It is also evicted if
-/// its rate is below the minimum after this much waiting in the current window.
+/// During a shortage, a body is evicted in either of two cases:
+///
+/// - It has been idle for this long.
+/// - The current window has lasted this long, and its rate is below the minimum.
 const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval between eviction checks.
 const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -122,8 +126,8 @@ impl SlowClientGuard {
         self.window_bytes += byte_count as u64;
     }
 
-    /// If the current window has ended, starts the next one. Returns `true` if the ended window's
-    /// rate was below the minimum, unless it was the first window.
+    /// Starts the next window if the current one has ended. Returns `true` if the client was too
+    /// slow in the window that ended. The first window is never too slow.
     fn window_ended_too_slow(&mut self) -> bool {
         if self.window_wait_time < self.rate_window {
             return false;

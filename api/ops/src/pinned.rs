@@ -1,9 +1,9 @@
-//! The object version behind an object handle. A client opens a handle to read one version
-//! repeatedly.
+//! Pins the object version that an object handle refers to. A client of the native RDMA protocol
+//! opens a handle to read one version repeatedly.
 //!
 //! Access is authorized when the handle is opened, not on each read. The version stays readable,
-//! even after it is deleted, until the [`PinnedVersion`] is dropped. The handle's owner must drop
-//! it when [`PinnedVersion::is_allowed`] returns false.
+//! even after it is deleted, until the [`PinnedVersion`] is dropped. The front end must drop it
+//! when [`PinnedVersion::is_allowed`] returns false.
 
 use crate::encryption::{ReadScope, may_decrypt, unlock_for_read};
 use crate::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
@@ -22,14 +22,15 @@ use tenfour_types::{
     Attributes, BucketId, EncryptionKind, Manifest, ObjectKey, Scaled as _, VersionId, VersionRef,
 };
 
-/// A deleted version's tags and ACL cannot be looked up again. The cached ones are trusted as final
-/// if they are at most this old when the deletion is noticed. Otherwise `are_attributes_uncertain`
-/// is set.
+/// Once a version is deleted, its tags and ACL can no longer be looked up. The cached ones are
+/// taken as final if they were at most this old when the deletion was noticed. If they were older,
+/// `are_attributes_uncertain` is set.
 const FINAL_ATTRIBUTES_AGE_MAX: Duration = Duration::from_secs(1);
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 pub struct PinnedVersion {
-    /// The request that opened the version. No object attributes are attached to it.
+    /// The authorization request with which the handle was opened. It does not include the object's
+    /// attributes, because they can change.
     access_request: AccessRequest,
     pub bucket_id: BucketId,
     pub key: ObjectKey,
@@ -52,8 +53,8 @@ fn needs_customer_key(attributes: &Attributes) -> bool {
 }
 
 impl PinnedVersion {
-    /// Pins an object that `access_request` opened for a full read. An SSE-C key is not kept, so each read
-    /// must supply it.
+    /// Pins `object`, which must have been opened in full with `access_request`. The key of an
+    /// SSE-C object is not kept, so each read must supply it.
     pub fn new(
         backend: &dyn Backend,
         access_request: &AccessRequest,
@@ -100,10 +101,11 @@ impl PinnedVersion {
         }
     }
 
-    /// Whether the request that opened the version would still be allowed, according to the cached
-    /// configuration and the most recently fetched attributes. If those attributes may be out of
-    /// date (see `are_attributes_uncertain`), the request must also be allowed without any tags or
-    /// ACL grants.
+    /// Whether the request that opened the handle would still be allowed. Uses the cached
+    /// configuration and the most recently fetched attributes.
+    ///
+    /// If `are_attributes_uncertain` is set, the request must also be allowed for an object that
+    /// has no tags or ACL grants.
     pub fn is_allowed(&self, backend: &dyn Backend) -> bool {
         let attributes = self.attributes.lock().clone();
         if self.are_attributes_uncertain.load(Ordering::Relaxed) {
@@ -157,8 +159,8 @@ impl PinnedVersion {
         Ok(())
     }
 
-    /// Whether `object` is the pinned version. Does not compare `manifest.version`, which changes
-    /// when an object is encrypted in place.
+    /// Whether `object` is the pinned version. Does not compare `manifest.version`, because that
+    /// changes when an existing version is rewritten in encrypted form.
     fn is_same_version(&self, object: &OpenObject) -> bool {
         let (pinned_manifest, other_manifest) = (&self.manifest, &object.manifest);
         (pinned_manifest.etag, pinned_manifest.modified_ms)
@@ -176,8 +178,8 @@ impl PinnedVersion {
         if last_lookup_started_at.is_some_and(|time| time <= lookup_started_at) {
             *last_lookup_started_at = Some(lookup_started_at);
             let mut attributes = self.attributes.lock();
-            // Keep the original encryption metadata: the handle still reads the data that it
-            // opened, even if the object has since been encrypted in place.
+            // Keep the original encryption parameters. The handle still reads the data that it
+            // opened, even if the version has since been rewritten in encrypted form.
             new_attributes.encryption = attributes.encryption.take();
             *attributes = new_attributes;
         }
@@ -246,9 +248,9 @@ impl PinnedVersion {
     }
 }
 
-/// Refreshes the tags and ACLs of pinned versions, in batches where possible. All of them must
-/// belong to the same requester. If a version's lookup fails, [`PinnedVersion::needs_attribute_refresh`]
-/// remains true for it.
+/// Refreshes the tags and ACLs of pinned versions, in batches where possible. All versions must
+/// belong to the same requester. Errors are not returned. If a version's lookup fails,
+/// [`PinnedVersion::needs_attribute_refresh`] remains true for it.
 pub async fn refresh_attributes_in_batches(
     backend: &dyn Backend,
     mut versions: Vec<&PinnedVersion>,

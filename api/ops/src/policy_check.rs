@@ -28,9 +28,11 @@ pub fn lint_stored_policies(config: &Config) -> Vec<(String, LintFinding)> {
     policy_findings
 }
 
-/// Finds a bucket policy or trust policy with an unbound `Deny` for the principal `principal_arn`, and
-/// returns a label for that policy. A `Deny` is unbound if it identifies the principal by name
-/// only, not by unique id. It would stop applying if the principal were renamed.
+/// Finds a bucket policy or trust policy that has an unbound `Deny` for `principal_arn`, and
+/// returns a label that identifies the policy.
+///
+/// A `Deny` is unbound if it identifies the principal only by name, not by unique id. It would stop
+/// applying if the principal were renamed.
 pub fn find_unbound_deny(config: &Config, principal_arn: &str) -> Option<String> {
     let has_unbound_deny = |policy: Result<Policy, PolicyError>| {
         policy.is_ok_and(|policy| policy.has_unbound_deny(principal_arn))

@@ -1,7 +1,8 @@
-//! Conditional reads, shared by all front ends.
+//! Opens objects for GET and HEAD requests: authorizes the read, and evaluates its preconditions.
+//! Shared by all protocol front ends.
 //!
-//! Preconditions are evaluated before the range, as RFC 9110 (section 13.2.2) requires, so an
-//! unmodified object yields 304 whatever the range.
+//! Preconditions are evaluated before the range, as RFC 9110 (section 13.2.2) requires. An
+//! unmodified object therefore yields 304 even if the range is invalid.
 
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, PreconditionOutcome};
@@ -28,12 +29,13 @@ pub struct ReadRequest {
     pub if_range: Option<IfRange>,
     /// The SSE-C key.
     pub customer_key: Option<CustomerKey>,
-    /// Whether a metadata-only read requests the checksums.
+    /// Whether a HEAD request asks for the object's checksums.
     pub wants_checksums: bool,
 }
 
 pub enum ReadOutcome {
-    /// The range to return after evaluating `If-Range`, and the open object.
+    /// The range to return, and the open object. The range is the whole object if `If-Range` did
+    /// not match.
     Open(ReadRange, OpenObject),
     /// 304 Not Modified.
     NotModified(ObjectMetadata),
@@ -217,8 +219,8 @@ pub async fn open(
     Ok(object)
 }
 
-/// Authorizes a request before its HTTP body is read. If the decision depends on the object's
-/// attributes, looks them up and attaches them to the returned request.
+/// Authorizes a request before its HTTP body is read. If the authorization depends on the object's
+/// tags or ACL, looks up the object's attributes and attaches them to the returned request.
 pub async fn authorize_before_body(
     backend: &dyn Backend,
     access_request: AccessRequest,
@@ -243,8 +245,8 @@ pub async fn authorize_before_body(
     result.map(|_| access_request)
 }
 
-/// Adds the permission that a conditional write or delete needs. `If-Match` reveals the object's
-/// ETag, so it requires `s3:GetObject`.
+/// Returns `access_request`, extended with the permission that its precondition needs. A write or
+/// delete with `If-Match` reveals the object's ETag, so it also requires `s3:GetObject`.
 pub async fn with_precondition_permission(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -264,8 +266,9 @@ pub async fn with_precondition_permission(
         None,
     )
     .await?;
-    // The request is authorized again at commit time, when the object cannot be looked up. By then,
-    // a new policy may depend on the object's tags, so attach the object's attributes now.
+    // The request is authorized again when it commits, and the object cannot be looked up at that
+    // point. A policy added in the meantime may depend on the object's tags, so attach the object's
+    // attributes now.
     Ok(access_request.with_prerequisite(
         get_object_request.with_object_attributes(get_object_request.object_attributes().cloned()),
     ))
@@ -275,7 +278,8 @@ fn access_denied_error() -> ReadError {
     AccessError::Denied.into()
 }
 
-/// Attaches the object's attributes to the request if the decision depends on them.
+/// Attaches the object's attributes (tags and ACL) to the request if its authorization depends on
+/// them.
 pub(super) async fn with_object_attributes_if_needed<'a>(
     backend: &dyn Backend,
     access_request: &'a AccessRequest,
@@ -305,8 +309,8 @@ pub(super) async fn with_object_attributes_if_needed<'a>(
     ))
 }
 
-/// Whether `error` must be replaced with `AccessDenied`: it says that a key or version is missing,
-/// and the requester may not list the bucket's keys or versions.
+/// Whether `error` must be replaced with `AccessDenied`. That is the case if it reveals that a key
+/// or version is missing, and the requester may not list the bucket's keys or versions.
 pub(super) fn must_hide_absence(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -357,8 +361,8 @@ pub(super) fn hide_absence_if_required(
     }
 }
 
-/// Lists the parts of a previously opened version, starting after `part_number_marker`. Fails with
-/// `NoSuchKey` if the version no longer exists.
+/// Lists the parts of a multipart object version that was opened earlier, starting after
+/// `part_number_marker`. Fails with `NoSuchKey` if the version no longer exists.
 pub async fn list_parts(
     backend: &dyn Backend,
     access_request: &AccessRequest,

@@ -1,8 +1,8 @@
-//! Maps every operation error to an S3 error code and an actionable message. All protocol front
-//! ends share this mapping.
+//! Maps every operation error to a [`Rejection`], which is an S3 error code with an actionable
+//! message. All protocol front ends share this mapping.
 //!
-//! If it is unknown whether a request took effect, the error is `InternalError` (HTTP 500), not
-//! `ServiceUnavailable` (503). S3 clients retry both, but 503 would wrongly claim that the request
+//! If it is unknown whether a request took effect, the error is `InternalError` (HTTP 500). S3
+//! clients would retry `ServiceUnavailable` (503) too, but it would wrongly claim that the request
 //! had no effect. If an error has a `retry-after` header, the request had no effect.
 
 use crate::OpError;
@@ -112,12 +112,12 @@ fn service_unavailable(reason: &str) -> Rejection {
         .with_retry(Retry::Later)
 }
 
-/// Returns the `SlowDown` error for an overloaded gateway.
+/// Returns the `SlowDown` error for a gateway that is short of memory.
 pub fn slow_down() -> Rejection {
     overloaded("too many requests are waiting for memory")
 }
 
-/// Like [`slow_down`], for a shortage that `reason` describes.
+/// Returns a `SlowDown` error. `reason` says what the gateway is short of.
 pub fn overloaded(reason: &str) -> Rejection {
     rejection(
         "SlowDown",

@@ -1,11 +1,14 @@
 //! Requester identity and authorization. Every request, over any protocol, is authorized here.
 //!
 //! `tenfour_access` evaluates the requester's policies, the bucket policy and the ACLs. Users own
-//! the buckets that they create, and may perform any action on those buckets that is not explicitly
-//! denied. Root may do everything.
+//! the buckets that they create. An owner may perform any action on a bucket unless a policy
+//! explicitly denies it. Root may do everything.
 //!
-//! Authorization also checks that the secret key that signed the request is still the user's secret
-//! key. A request is therefore denied once the secret has been replaced.
+//! Authorization also checks that the request was signed with the user's current secret key. A
+//! request is therefore denied once that key has been replaced.
+//!
+//! Each authorization decision is recorded as a *verdict* in the request's *audit trail*, from
+//! which the audit log is written.
 
 mod access_request;
 mod bucket_policies;
@@ -86,8 +89,8 @@ impl RequestContext {
         Self { is_tls, ..self }
     }
 
-    /// Sets the gateway's region and the connection's TLS version, such as `TLSv1.3`. The version
-    /// is ignored unless `is_tls` is already set.
+    /// Sets the gateway's region and the connection's TLS version. `tls_version` has the form
+    /// `TLSv1.3`, and is ignored unless `is_tls` is already set.
     pub fn with_endpoint(self, region: &str, tls_version: Option<&'static str>) -> Self {
         let tls_version = tls_version
             .and_then(|version| version.strip_prefix("TLSv"))
@@ -128,15 +131,15 @@ impl RequestContext {
     }
 
     /// Whether the audit trail already contains this decision. Duplicates are common, because a
-    /// request is authorized again whenever the configuration changes.
+    /// request is authorized again whenever the cluster configuration changes.
     fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         self.trail.contains(action, resource, decision)
     }
 }
 
 /// Returns the IAM directory (users, groups, roles and their policies) for `config`. It is built
-/// incrementally, by applying the changed users and IAM documents to the directory of an earlier
-/// configuration.
+/// incrementally: the directory of an earlier configuration is updated with the users and IAM
+/// documents that have changed since.
 pub fn iam_directory(config: &Config) -> Arc<Directory> {
     config.derive(|previous_directory: &Arc<Directory>, previous_config| {
         let changed_access_keys = previous_config.users.diff(&config.users);
@@ -227,8 +230,8 @@ impl Requester {
         self
     }
 
-    /// Attaches the session from a verified session token. The session is ignored if it belongs to
-    /// another access key.
+    /// Attaches the temporary credentials' session, taken from a verified session token. The
+    /// session is ignored if it belongs to another access key.
     pub fn with_session(mut self, session: Option<&Arc<Session>>) -> Self {
         self.session = session
             .filter(|session| session.access_key == self.access_key)
@@ -284,7 +287,7 @@ impl Requester {
         identity.ok_or(AccessError::Denied)
     }
 
-    /// Creates this requester's access request for a bucket.
+    /// Creates a request by this requester to access a bucket. Nothing is authorized yet.
     pub fn access_request(
         &self,
         bucket_name: BucketName,
@@ -293,9 +296,9 @@ impl Requester {
         AccessRequest::new(self.clone(), bucket_name, expected_owner)
     }
 
-    /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the
-    /// identity. An identity that can own buckets (`Identity::owner` is set) is allowed unless a
-    /// policy denies the action.
+    /// Authorizes an action that no bucket policy governs, such as listing buckets. Returns the
+    /// requester's identity. An identity that can own buckets (`Identity::owner` is set) is allowed
+    /// unless a policy denies the action.
     pub fn authorize(
         &self,
         config: &Config,
@@ -321,9 +324,9 @@ impl Requester {
         }
     }
 
-    /// Authorizes the use of an encryption key, or of a remote S3 store. Only policies can allow
-    /// this; bucket ownership grants no access. Only denials are audited, so that an allowed
-    /// request is logged under its S3 action.
+    /// Authorizes the use of an encryption key, or of a remote S3 store. Only a policy can allow
+    /// this, even for a bucket's owner. Only denials are audited, so that an allowed request is
+    /// logged under its S3 action.
     pub fn authorize_key_or_remote_use(
         &self,
         config: &Config,
@@ -451,7 +454,7 @@ impl Requester {
     }
 }
 
-/// The condition keys that every S3 request has.
+/// Returns a context with the condition keys that every S3 request has.
 fn base_context() -> Context {
     let (mut context, now_ms) = (Context::default(), now_ms());
     context.add("aws:CurrentTime", iso_date(now_ms));

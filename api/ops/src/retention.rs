@@ -25,7 +25,7 @@ pub async fn validate_lock_headers(
         .map_or(Ok(()), require_future_date)
 }
 
-/// Fails if the bucket does not have object lock enabled.
+/// Fails if the bucket does not have Object Lock enabled.
 pub async fn require_object_lock(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -36,7 +36,8 @@ pub async fn require_object_lock(
             .object_lock
             .is_some())
     };
-    // Object lock cannot be disabled, so a cached "enabled" is never stale.
+    // Object Lock cannot be disabled, so refresh the cached configuration only if it does not show
+    // the feature as enabled.
     if is_object_lock_enabled(&backend.config()) == Ok(true)
         || is_object_lock_enabled(&*backend.refresh_config().await?)?
     {
@@ -49,9 +50,9 @@ pub async fn require_object_lock(
 
 /// Returns the access request to authorize, and whether governance-mode retention is bypassed.
 ///
-/// The bypass applies if it was requested and the requester has the permission for it. That
-/// permission is then added to the required actions, so the request fails if the permission is
-/// revoked before the commit. A requester without the permission proceeds without the bypass.
+/// The bypass applies only if the requester asked for it and has the bypass permission. Otherwise
+/// the request proceeds without it. If the bypass applies, the returned request requires that
+/// permission. It therefore fails if the permission is revoked before the change is committed.
 pub fn with_governance_bypass(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -113,9 +114,9 @@ pub async fn set_retention(
 
 /// Returns whether to retry a request that failed with `Locked`.
 ///
-/// Retention is enforced by cluster time: the metadata service's clock, which lags behind the local
-/// clock. If the retention has expired by the local clock, waits for the cluster time to catch up,
-/// and returns `true` if it does.
+/// Retention is enforced by the metadata service's clock (*cluster time*), which lags behind the
+/// local clock. If the retention has expired by the local clock, this waits for cluster time to
+/// reach the expiry too. Returns `true` if it does.
 pub(super) async fn wait_if_retention_just_expired(
     backend: &dyn Backend,
     access_request: &AccessRequest,

@@ -1,16 +1,20 @@
-//! Session tokens for temporary credentials. A token is self-contained, and only the cluster's
-//! gateways can create or read one.
+//! Session tokens for temporary credentials. A token holds its whole session in encrypted form.
+//! Only the cluster's gateways can create or read one.
 //!
 //! ```text
 //!   0  format = 1               u8
 //!   1  config version at issue  u64, little-endian
 //!   9  nonce                    [24]    random
-//!  33  session JSON, encrypted with XChaCha20-Poly1305, then the tag (16); the first 9 bytes are the associated data
+//!  33  session JSON, encrypted with XChaCha20-Poly1305
+//!   .  authentication tag       [16]
 //! ```
-//! The text form is URL-safe base64. The encryption key is derived from a secret in an IAM
-//! document. Each session's secret key is derived from that secret and the session's access key.
-//! Removing or replacing the document revokes all sessions. Changing a user's secret key revokes
-//! that user's sessions.
+//!
+//! The first 9 bytes are the cipher's associated data. The text form is URL-safe base64.
+//!
+//! The cluster has one *session secret*, stored in an IAM document. The token encryption key is
+//! derived from it. Each session's secret key is derived from it and from the session's access key.
+//! Removing or replacing the document therefore revokes all sessions. Changing a user's secret key
+//! revokes that user's sessions.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;
@@ -30,9 +34,9 @@ pub const SESSION_ACCESS_KEY_PREFIX: &str = "ASIA";
 /// proxies, and lets an RDMA login fit in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
-/// A token that cannot be decrypted may have been issued under a configuration that this gateway
-/// has not seen yet. No gateway lags by this many configuration versions, so a token that is this
-/// far ahead is reported as invalid.
+/// Limits how far a token's configuration version may be ahead of this gateway's. If a token cannot
+/// be decrypted but is slightly ahead, this gateway may not have seen the new session secret yet.
+/// No gateway lags by this many versions, so a token that is further ahead is invalid.
 const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
 const TOKEN_FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
@@ -41,9 +45,9 @@ const AUTH_TAG_BYTES: usize = 16;
 const TOKEN_KEY_KDF_CONTEXT: &str = "tenfour 2026 session tokens v1";
 const SECRET_KEY_KDF_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
 const DIGEST_KEY_KDF_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
-/// Length of the digest of a user's secret key; 24 characters in base64.
+/// Length of the digest of a user's secret key. The digest is 24 characters in base64.
 const DIGEST_BYTES: usize = 18;
-/// Length of a session's secret key; 40 characters in base64, like Amazon's secret keys.
+/// Length of a session's secret key. The key is 40 characters in base64, like Amazon's secret keys.
 const SECRET_KEY_BYTES: usize = 30;
 
 /// Why a token was rejected.
@@ -140,8 +144,9 @@ pub fn verify_token(
     }
 }
 
-/// Whether a session is still valid: neither the cluster's session secret nor the issuing user's
-/// secret key has changed. `secret_key` is the key that signed the request.
+/// Whether a session is still valid. It is invalid once the cluster's session secret has changed,
+/// or the secret key of the user who created the session. `secret_key` is the key that signed the
+/// request.
 pub fn is_session_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     let Some(keyring) = session_keyring(config)
         .filter(|keyring| keyring.secret_key(&session.access_key) == secret_key)
@@ -187,8 +192,8 @@ impl SessionKeyring {
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
     }
 
-    /// Creates the token for a session issued under `config_with_secret`. Returns `None` if the token would be
-    /// too long.
+    /// Creates the token for a session that is issued under `config`. Returns `None` if the token
+    /// would exceed `TOKEN_BYTES_MAX`.
     pub fn issue_token(
         &self,
         session: &Session,
@@ -224,8 +229,8 @@ impl SessionKeyring {
     }
 }
 
-/// Implements XChaCha20-Poly1305, which aws-lc-rs lacks, by deriving the equivalent
-/// ChaCha20-Poly1305 key and nonce (draft-irtf-cfrg-xchacha, section 2).
+/// Returns the ChaCha20-Poly1305 cipher and nonce that are equivalent to XChaCha20-Poly1305 with
+/// `key` and `nonce`. aws-lc-rs has no XChaCha20-Poly1305. See draft-irtf-cfrg-xchacha, section 2.
 fn xchacha_cipher_and_nonce(
     key: &[u8; 32],
     nonce: &[u8; NONCE_BYTES],
@@ -240,8 +245,8 @@ fn xchacha_cipher_and_nonce(
     ))
 }
 
-/// HChaCha20, which derives XChaCha's subkey: the first and last rows of the ChaCha state after 20
-/// rounds.
+/// Derives XChaCha's subkey with HChaCha20. The subkey is the first and last rows of the ChaCha
+/// state after 20 rounds.
 fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     const COLUMNS: [[usize; 4]; 4] = [[0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]];
     const DIAGONALS: [[usize; 4]; 4] =

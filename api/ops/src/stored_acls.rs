@@ -42,8 +42,8 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
     let cached_acl = settings.parsed_cache.get_or_init(parse_acl);
-    // The cached ACL may name the bucket's previous owner: when a user is deleted, its buckets are
-    // transferred to root without a change to their settings.
+    // The cached ACL may name the bucket's previous owner. When a user is deleted, root takes over
+    // its buckets, but their settings and this cache do not change.
     if cached_acl.owner == bucket.owner {
         cached_acl
     } else {
@@ -91,8 +91,10 @@ pub fn find_grant(
     })
 }
 
-/// Sets the owner of a new version, according to the bucket's settings at commit time. The owner is
-/// `writer_id`, unless `attributes` already names an owner.
+/// Sets the owner of a new version. `settings` must be the bucket's settings at commit time.
+///
+/// The owner is `writer_id`, unless `attributes` already names one. If ACLs are disabled, the owner
+/// and grants are cleared instead.
 pub fn assign_owner(
     attributes: &mut Attributes,
     bucket: &Bucket,

@@ -1,5 +1,9 @@
-//! Protocol-independent types exchanged between the front ends (HTTP and RDMA) and the `put` and
-//! `get` pipelines.
+//! Protocol-independent types that the front ends (HTTP and RDMA) exchange with the gateway's `put`
+//! and `get` pipelines.
+//!
+//! In a *direct read*, the storage nodes write an object's data straight into the client's memory,
+//! bypassing the gateway. An *import* copies a bucket from another S3 store (the *import source*)
+//! while the bucket is in use.
 
 use crate::direct::ClientRoute;
 use crate::notification::{DOCUMENT_NAME, NotificationRules, parse_event_target_arn};
@@ -19,9 +23,9 @@ use tenfour_types::{
 };
 use thiserror::Error;
 
-/// Authorizes a request against a given configuration (buckets and users). The check is repeated
-/// whenever that configuration turns out to be stale, so a permission is never used after its
-/// revocation has been acknowledged.
+/// Authorizes a request against a given cluster configuration, which holds the buckets and users.
+/// The check is repeated whenever that configuration turns out to be stale. A permission is
+/// therefore never used after its revocation has been acknowledged.
 pub trait Authorize: Send + Sync {
     /// Returns the request's bucket, if access is allowed.
     fn check(&self, config: &Config) -> Result<Bucket, AccessError>;
@@ -29,8 +33,8 @@ pub trait Authorize: Send + Sync {
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
-    /// Returns the name under which the request waits in the gateway's fair queues, which serve the
-    /// names round-robin. Empty for the cluster's internal requests.
+    /// Returns the name by which the gateway groups waiting requests. The groups are served
+    /// round-robin, so that no user starves the others. Empty for the cluster's internal requests.
     fn fair_queue_name(&self) -> &str {
         ""
     }
@@ -142,9 +146,10 @@ impl AuthorizedBucket {
         self.settings.versioning != Versioning::Off
     }
 
-    /// Returns the extra parameters with which a new object must be committed. Returns `None` if
-    /// none are needed: the bucket is unversioned, and the object has no attributes and raises no
-    /// event. This is always the case at cluster feature level 2, which has none of these features.
+    /// Returns the extra parameters for committing a new object: versioning state, attributes and
+    /// event notification. Returns `None` if the bucket is unversioned, and the object has no
+    /// attributes and raises no event. Cluster feature level 2 has none of these features, so there
+    /// the result is always `None`.
     pub fn new_version_params(
         &self,
         key: &ObjectKey,
@@ -209,15 +214,15 @@ pub enum AccessError {
 }
 
 /// The body of an incoming object. While the body is read, the implementation computes the
-/// checksums that the client asked for. The PUT pipeline computes the MD5 instead, because it is
-/// faster to hash many objects in parallel.
+/// checksums that the client asked for. The MD5 is an exception. The PUT pipeline computes it,
+/// because hashing many objects in parallel is faster.
 #[async_trait::async_trait]
 pub trait Source: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
     /// Whether [`Source::size`] is exact. If not, `size` returns an upper bound at first, and the
-    /// exact size by the time the last byte is read. For an empty body, the size becomes exact in
-    /// [`Source::ready`].
+    /// exact size by the time the last byte is read. If the body is empty, the size is exact once
+    /// [`Source::ready`] has returned.
     fn is_size_exact(&self) -> bool {
         true
     }
@@ -232,9 +237,9 @@ pub trait Source: Send {
     fn wants_md5(&self) -> bool {
         false
     }
-    /// Whether the PUT pipeline must compute the CRC-64/NVME. For an encrypted object, that takes
-    /// an extra pass over the data. Otherwise the CRC is derived from the erasure encoder's block
-    /// checksums.
+    /// Whether the PUT pipeline must compute the CRC-64/NVME. For an unencrypted object, it is
+    /// derived from the block checksums that the erasure encoder computes anyway. For an encrypted
+    /// object, it takes an extra pass over the data.
     fn wants_crc64(&self) -> bool {
         true
     }
@@ -247,9 +252,9 @@ pub trait Source: Send {
     fn data_key(&self) -> Option<&DataKey> {
         None
     }
-    /// Verifies the values that the client declared (length, Content-MD5, `x-amz-checksum-*`,
-    /// signed payload hash, trailers). Called once, after exactly [`Source::size`] bytes. Nothing
-    /// is committed if verification fails.
+    /// Verifies the values that the client declared: length, Content-MD5, `x-amz-checksum-*`,
+    /// signed payload hash and trailers. Called once, after exactly [`Source::size`] bytes have
+    /// been read. Nothing is committed if verification fails.
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError>;
 }
 
@@ -275,10 +280,9 @@ pub struct BodySummary {
 /// An error in receiving or verifying a request body.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SourceError {
-    /// Fewer bytes than announced, or the connection broke.
+    /// The body has fewer bytes than declared, or the connection broke.
     #[error("the request body is truncated")]
     Truncated,
-    /// More bytes than announced.
     #[error("the request body is longer than declared")]
     TooLong,
     #[error("the request body's MD5 does not match the value provided")]
@@ -379,15 +383,15 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub part_count: Option<u32>,
     /// The half-open byte range that `body` yields.
     pub range: (u64, u64),
-    /// The transports to the storage nodes that the read will try first, as known when the object
-    /// was opened. If the read falls back to other nodes, it may use other transports.
+    /// The transports that the read is expected to use to reach the storage nodes. Determined when
+    /// the object is opened. If the read falls back to other nodes, it may use other transports.
     pub transports: TransportSet,
     /// Yields verified bytes in order, or an error. It never yields incorrect data.
     pub body: B,
 }
 
-/// Placeholder for `Manifest::version` in an object that has not been imported yet, and is read
-/// from the store being imported. No real command has this id.
+/// Placeholder for `Manifest::version` in an object that is read from the import source, because it
+/// has not been imported yet. No real command has this id.
 pub const IMPORT_SOURCE_COMMAND_ID: CommandId = CommandId {
     lease: LeaseId(0),
     sequence: 0,
@@ -426,8 +430,8 @@ impl<B: BodyStream + 'static> OpenObject<B> {
 
 /// The result of [`Backend::look_up_many`](crate::Backend::look_up_many).
 pub struct BatchLookup {
-    /// The configuration to authorize the keys against. It is no older than the configuration that
-    /// any queried metadata group had seen when it responded.
+    /// The configuration to authorize the keys against. It is at least as new as the one that each
+    /// queried metadata group had when it responded.
     pub config: Arc<Config>,
     /// One result per key, in request order. `None` if the key was not looked up, so the caller
     /// must read it separately.
@@ -454,9 +458,9 @@ pub trait BodyStream: Send {
     }
     /// Returns the next chunk, or `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
-    /// Switches to a direct read, in which storage nodes write straight into the client's memory.
-    /// Must be called before the first read. Returns `false` if the data or its nodes do not allow
-    /// a direct read. After `true`, the data must be read with `next_direct`.
+    /// Switches to a direct read. Must be called before the first read. Returns `false` if a direct
+    /// read is not possible for this data or its storage nodes. If it returns `true`, the data must
+    /// be read with `next_direct`.
     async fn start_direct(&mut self, _: ClientRoute) -> bool {
         false
     }
@@ -464,23 +468,24 @@ pub trait BodyStream: Send {
     async fn next_direct(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
         Ok(None)
     }
-    /// Converts the unread body of a whole object into a [`PinnedBody`]. Returns `None` if the
-    /// backend cannot pin versions. If `_keeps_key` is true, the pinned body keeps the data key, so
-    /// its readers need not call `set_data_key`.
+    /// Converts the body of a whole object into a [`PinnedBody`]. Nothing must have been read yet.
+    /// Returns `None` if the backend cannot pin versions. If `_keeps_key` is true, the pinned body
+    /// keeps the data key, so its readers need not call `set_data_key`.
     fn into_pinned(self: Box<Self>, _keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
         None
     }
 }
 
-/// The data of one version, which stays readable until this value and its readers are dropped.
+/// The data of a pinned object version. The data stays readable, even if the version is deleted,
+/// until this value and its readers are dropped.
 pub trait PinnedBody: Send + Sync {
     /// Starts to read a half-open range within the object. Also returns the value for
     /// [`OpenObject::transports`].
     fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, TransportSet);
 }
 
-/// One step of a direct read: the requested bytes of one stripe, or as many of them as the read's
-/// limit on bytes in flight allows.
+/// One step of a direct read. It covers the requested bytes of one stripe, or fewer if the read's
+/// limit on bytes in flight requires it.
 #[async_trait::async_trait]
 pub trait DirectStripe: Send + Sync {
     /// Returns the chunks, each of which is stored on one node. They are adjacent and in order.
@@ -491,12 +496,12 @@ pub trait DirectStripe: Send + Sync {
 
     /// Instructs the nodes to write chunks into the client's memory. `destinations` and the result
     /// have one entry per chunk. A chunk without a destination is skipped. Returns the digest of
-    /// each chunk that arrived; the caller must send the other chunks itself.
+    /// each chunk that arrived. The caller must send the other chunks itself.
     ///
-    /// A slow node may still write to a [`direct::Destination::Connection`] after this call
-    /// returns, so the client must revoke the node's access to that memory. For a
-    /// [`direct::Destination::DcTarget`], this call waits until the node's time-limited permission
-    /// to write has expired.
+    /// With a [`direct::Destination::Connection`], a slow node may still write after this call
+    /// returns. The client must therefore revoke the node's access to that memory. With a
+    /// [`direct::Destination::DcTarget`], the node's permission to write is time-limited, and this
+    /// call waits until it has expired.
     async fn deliver(
         &self,
         destinations: &[Option<direct::Destination>],
@@ -528,7 +533,8 @@ pub enum WriteError {
     /// The bucket's default encryption changed during the upload, or its key became unusable.
     #[error("the bucket's default encryption or its key changed during the upload")]
     EncryptionChanged,
-    /// The object uses a feature that older processes of the cluster do not support.
+    /// The object uses a feature that is unavailable until all of the cluster's processes have been
+    /// upgraded.
     #[error("{0}")]
     InsufficientFeatureLevel(String),
     #[error("the object exceeds the maximum size of a single PUT")]
@@ -545,7 +551,7 @@ pub enum WriteError {
     /// The metadata service is unreachable; nothing was committed.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
-    /// The commit was sent but got no reply; the object is either complete or absent.
+    /// The commit was sent but got no reply. The object is either complete or absent.
     #[error("the outcome of the write is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }

@@ -1,6 +1,6 @@
-//! Tracks the transports (RDMA verbs, shared memory, TCP) that a request used between the gateway
-//! and the storage nodes. A [`Provider`] identifies one transport. The transports are reported in a
-//! response header, a log field and counters.
+//! Tracks which transports (RDMA verbs, shared memory, TCP) a request used between the gateway and
+//! the storage nodes. They are reported in a response header, a log field and counters. A
+//! [`Provider`] identifies one transport.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,7 +54,7 @@ impl FromIterator<Provider> for TransportSet {
     }
 }
 
-/// Formats as, for example, `shm`, `verbs,tcp`, `cache` or `direct_read`.
+/// Formats as a comma-separated list, such as `shm`, `verbs,tcp`, `cache` or `direct`.
 impl fmt::Display for TransportSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let providers = PROVIDERS
@@ -78,7 +78,7 @@ pub struct TransportTraffic {
     pub stored_shards: AtomicU64,
     /// Bytes written, including headers.
     pub stored_bytes: AtomicU64,
-    /// Shards or block ranges requested from nodes.
+    /// Number of reads from nodes. Each covers a whole shard or a part of one.
     pub fetched_shards: AtomicU64,
     pub fetched_bytes: AtomicU64,
 }

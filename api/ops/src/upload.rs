@@ -41,9 +41,9 @@ pub async fn create(
         .map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
     let last_command_id = Mutex::new(None);
     let created_ms = now_ms();
-    // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
-    // parts and abort the upload. The initiator is stored in the object's owner attribute. Without
-    // ACLs, that attribute is dropped when the upload completes.
+    // Record the initiator even if the bucket has ACLs disabled, because the initiator is allowed
+    // to list the parts and abort the upload. It is stored as the future object's owner. With ACLs
+    // disabled, that owner attribute is dropped when the upload completes.
     let initiator = access_request
         .writer(&backend.config())
         .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
@@ -109,8 +109,8 @@ pub async fn list_parts(
 /// Adds the upload's initiator and encryption settings to `access_request`, unless the request is
 /// already allowed without them.
 ///
-/// A policy that requires encryption also applies to the parts. Only CreateMultipartUpload carries
-/// the encryption headers, so they must be taken from the stored upload.
+/// A policy that requires encryption also applies to part uploads. But only CreateMultipartUpload
+/// carries the encryption headers, so for a part they are taken from the stored upload.
 pub async fn with_upload_context(
     backend: &dyn Backend,
     access_request: AccessRequest,
@@ -258,8 +258,8 @@ pub async fn complete(
                 .await?;
             manifest
         }
-        // The upload may already be complete. Send the command anyway: in that case, the metadata
-        // group returns the original result.
+        // An earlier request may have completed the upload. Send the command anyway. If the upload
+        // was completed, the metadata service returns the original result.
         Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
         Err(error) => return Err(error),
     };
@@ -268,7 +268,8 @@ pub async fn complete(
         WriteEncryption::for_completion(backend, access_request, attributes.encryption.as_deref())
             .await?;
     let copied_version_identity = VersionIdentity::from_headers(&headers);
-    // Set by `build_command`, so that it reflects the bucket settings of the last commit attempt.
+    // Set by `build_command`, so that it reflects the bucket settings that the last commit attempt
+    // used.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, completion_command_id: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
@@ -495,8 +496,8 @@ fn derive_object_checksum(
     }
 }
 
-/// Builds a dummy manifest for completing an upload that was not found. The upload may already be
-/// complete. The metadata group never stores this manifest.
+/// Builds a dummy manifest for completing an upload that was not found. It only serves to get the
+/// original result if the upload is already complete. The metadata service never stores it.
 fn placeholder_manifest(upload_id: UploadId, completion: &CompleteUploadRequest) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {

@@ -1,4 +1,5 @@
-//! ListMultipartUploads: merges the uploads of all metadata groups, ordered by key and upload id.
+//! ListMultipartUploads. Uploads are spread over several metadata groups (Raft groups). This module
+//! merges them, ordered by key and upload id.
 
 use crate::requester::AccessRequest;
 use crate::transfer::AuthorizedBucket;
@@ -14,10 +15,10 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 pub struct ListUploadsRequest {
     pub prefix: String,
     pub delimiter: Option<String>,
-    /// The key marker and upload id marker. Without an upload id, all uploads of that key are
-    /// skipped.
+    /// Listing resumes after this position, given as `(key-marker, upload-id-marker)`. Without an
+    /// upload id, all uploads of that key are skipped.
     pub start_after: Option<(String, Option<UploadId>)>,
-    /// Maximum number of entries; capped at 1,000.
+    /// Maximum number of uploads and common prefixes in total. Capped at 1,000.
     pub limit: u32,
 }
 
@@ -27,7 +28,7 @@ pub struct UploadsPage {
     /// Ordered by key and upload id.
     pub uploads: Vec<UploadView>,
     pub prefixes: BTreeSet<String>,
-    /// The markers for the next page, if there is one.
+    /// The `start_after` value for the next page, if there is one.
     pub next_marker: Option<(String, Option<UploadId>)>,
 }
 
@@ -88,8 +89,8 @@ pub async fn list(
     }
 }
 
-/// Returns a marker that sorts after all keys with this prefix, except keys in which U+10FFFF
-/// follows the prefix. `list` skips those keys one by one.
+/// Returns a marker that sorts after nearly all keys with this prefix. The exceptions are keys in
+/// which U+10FFFF follows the prefix. `list` skips those one by one.
 fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }

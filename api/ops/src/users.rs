@@ -1,5 +1,5 @@
-//! Refreshes the cached configuration, which includes the users, when a request has an unknown
-//! access key.
+//! Refreshes the gateway's cached cluster configuration when a request has an unknown access key.
+//! The configuration includes the users, and this one may have just been created.
 //!
 //! Anyone can send unknown access keys, so the refresh queries to the metadata service are
 //! coalesced and rate-limited.
@@ -34,9 +34,9 @@ impl ConfigRefresher {
         }
     }
 
-    /// Returns a configuration that was current at some point after this call started. If a query
-    /// fails, all callers that waited for it get its error. They do not retry, because each retry
-    /// could be slow.
+    /// Returns a configuration that was current at some point after this call started. If a refresh
+    /// query fails, every caller that waited for it gets its error. The query is not repeated for
+    /// each caller, because each attempt could be slow.
     pub async fn refresh(&self) -> Result<Arc<Config>, OpError> {
         let called_at = Instant::now();
         let mut last_attempt = self.last_attempt.lock().await;

@@ -4,14 +4,16 @@
 //! - Push: the client writes the body in chunks with RDMA WRITEs.
 //! - Pull: the gateway fetches the body from the client's memory with RDMA READs.
 //!
-//! In every mode the data ends up in gateway memory that the client can no longer change. A grant
-//! gives the client write access to a buffer, and the gateway seals (revokes) the grant before it
-//! uses the data. A READ makes a private copy. The data is then copied once into the PUT pipeline's
-//! buffer, and hashed there.
+//! In every mode the data ends up in gateway memory that the client can no longer change. For a
+//! WRITE, the gateway gives the client access to a buffer (a *grant*), and revokes (*seals*) the
+//! grant before it uses the data. A READ makes a private copy. The data is then copied once into
+//! the PUT pipeline's buffer, and hashed there.
 //!
-//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their digest
-//! matches the one in the authenticated request message, and every other digest and checksum from
-//! the client is correct.
+//! Invariant: `finish` succeeds only if all of these hold:
+//!
+//! - Exactly the declared number of bytes arrived.
+//! - Their digest matches the one in the authenticated request message.
+//! - Every other digest and checksum from the client is correct.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -40,8 +42,8 @@ const RATE_CHECK_WINDOW: Duration = Duration::from_secs(10);
 /// the client's connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lifetime of the client's write access to a chunk buffer. It exceeds every idle timeout that
-/// applies to a client.
+/// Lifetime of the client's write access to a chunk buffer. It is longer than any idle timeout, so
+/// a silent client times out before its grant expires.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
@@ -89,15 +91,16 @@ pub(super) struct Body<'a> {
     transfer: Transfer<'a>,
     slow_client_guard: SlowClientGuard,
     checksum_hashers: Option<MultiChecksumHasher>,
-    /// `None` if the request's data digest is a CRC-64 rather than BLAKE3. The pipeline derives
-    /// that CRC from its block checksums.
+    /// `None` if the client's `body_digest` is a CRC-64 rather than BLAKE3. The PUT pipeline
+    /// derives that CRC from its block checksums.
     blake3_hasher: Option<blake3::Hasher>,
     expected: ExpectedDigests,
 }
 
 enum Transfer<'a> {
-    /// The buffer that holds the body, and the unread range in it. The buffer is a request slot
-    /// (granted to the client in advance) or the body of a `PutMany` item.
+    /// The buffer that holds the body, and the unread range in it. For a single request, this is
+    /// the buffer in which the request arrived. For a `PutMany` item, it is that item's part of the
+    /// batch's buffer.
     Inline(&'a [u8], Range<usize>),
     Push(PushTransfer<'a>),
     Pull(PullTransfer),
@@ -196,9 +199,9 @@ impl<'a> Body<'a> {
     /// Waits briefly for a rejected PUT's outstanding WRITEs and READs to finish. Call this before
     /// sending the rejection.
     ///
-    /// After a rejection, both sides revoke access to their memory: the gateway when it drops the
-    /// body, and the client when it receives the rejection. Revoking access during a transfer would
-    /// break the connection and fail all its other requests.
+    /// After a rejection, both sides revoke access to their memory. The gateway does so when it
+    /// drops the body, and the client when it receives the rejection. Revoking access during a
+    /// transfer would break the connection and fail all its other requests.
     pub(super) async fn drain_transfers(&mut self) {
         let drain_future = async {
             match &mut self.transfer {
@@ -214,8 +217,8 @@ impl<'a> Body<'a> {
 }
 
 impl PushTransfer<'_> {
-    /// Grants the client as many chunk buffers as memory allows. Waits for memory only if the
-    /// client holds no grant.
+    /// Grants the client as many chunk buffers as memory allows, up to `GRANTED_CHUNKS_MAX`. Waits
+    /// for memory only if the client holds no grant.
     async fn grant_chunks(
         &mut self,
         context: &SessionContext,
@@ -231,8 +234,8 @@ impl PushTransfer<'_> {
             else {
                 return Ok(());
             };
-            // Zero the buffer. Otherwise a client could skip the write, and learn the buffer's
-            // previous contents by guessing their digest.
+            // Zero the buffer. Otherwise a client could skip the write, and test guesses about the
+            // buffer's previous contents by declaring their digests.
             buffer.fill(0);
             let to_truncated_error = |_| SourceError::Truncated;
             let grant =
@@ -303,7 +306,8 @@ impl PushTransfer<'_> {
 }
 
 impl PullTransfer {
-    /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
+    /// Posts as many READs as memory allows, up to `GRANTED_CHUNKS_MAX`. Waits for memory only if
+    /// no READ is in flight.
     async fn post_reads(&mut self, context: &SessionContext) -> Result<(), SourceError> {
         while self.pending_reads.len() < GRANTED_CHUNKS_MAX
             && let Some(range) = self.remote_ranges.front_mut()
@@ -346,7 +350,8 @@ impl PullTransfer {
             .pending_reads
             .front_mut()
             .ok_or(SourceError::Truncated)?;
-        // Leave the READ queued until it completes, since this future may be dropped meanwhile.
+        // Leave the READ in `pending_reads` until it completes, because this future may be
+        // cancelled meanwhile.
         let read_result = slow_client_guard
             .wait(pending_read)
             .await

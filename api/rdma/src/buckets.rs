@@ -1,5 +1,6 @@
-//! Bucket operations over RDMA: create, list and delete. The protocol encodes them as object
-//! operations with a suffix on the bucket name (see `tenfour_types::native::buckets`).
+//! Bucket operations over RDMA: create, list and delete. The protocol has no separate messages for
+//! them. It uses the object operations Put, List and Delete, with a suffix on the bucket name. See
+//! `tenfour_types::native::buckets`.
 
 use crate::context::{RequestState, SessionContext};
 use crate::listing::{EntryStream, ListingParams, invalid_continuation_token_error};
@@ -19,8 +20,8 @@ const NO_ETAG: ETag = ETag {
 };
 
 impl SessionContext {
-    /// Handles a request for a bucket rather than an object. An empty `bucket_name` stands for the
-    /// list of all buckets.
+    /// Handles a request for a bucket rather than an object. A List with an empty `bucket_name`
+    /// lists all buckets.
     pub(super) async fn handle_bucket_request(
         &self,
         (bucket_name, expected_owner): (&str, Option<&str>),
@@ -92,8 +93,8 @@ impl SessionContext {
         })
     }
 
-    /// Lists buckets in name order, each as an empty object whose modification time is the bucket's
-    /// creation time.
+    /// Lists buckets in name order. Each bucket is reported as an empty object, with its creation
+    /// time as the modification time.
     async fn list_buckets(
         &self,
         params: ListingParams,

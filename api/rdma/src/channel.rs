@@ -25,8 +25,8 @@ impl MessageSender {
         }
     }
 
-    /// Posts a message without waiting for its completion; a failure surfaces as a connection
-    /// error.
+    /// Posts a message without waiting for its completion. If the send fails later, the connection
+    /// reports the error.
     pub(super) async fn send(&self, message: &ToClient) -> Result<(), OperationError> {
         let mut signer = self.signer.lock().await;
         let frame = encode_frame(&signer, message)?;

@@ -1,7 +1,8 @@
-//! The state that requests use: per server, per session and per request.
+//! The state that requests use: per server, per session and per request. A session is one logged-in
+//! client connection.
 //!
-//! Invariant: each request gets exactly one response, from [`SessionContext::finish`], which also
-//! frees the request's id.
+//! Invariant: each request gets exactly one response, from [`SessionContext::finish`]. After that,
+//! the client may reuse the request's id.
 
 use crate::channel::MessageSender;
 use crate::copies::ObjectCopies;
@@ -52,20 +53,21 @@ pub(super) struct SessionContext {
     /// Whether the client may use CRC-64 data digests instead of BLAKE3. The gateway announces this
     /// in its greeting message.
     pub(super) accepts_crc64: bool,
-    /// Set if the client was offered direct reads, in which storage nodes write straight into its
+    /// Set if the client may use direct reads, in which storage nodes write straight into its
     /// memory.
     pub(super) direct_session: Option<DirectSession>,
     /// Limits how many CompleteUpload requests may be receiving their part lists at once.
     pub(super) part_list_permits: Semaphore,
     pub(super) request_slots: RequestSlots,
     pub(super) handles: HandleTable,
-    /// Requests in flight, by id. The value is the queue for further client messages (follow-ups)
-    /// that belong to the request, if it expects any.
+    /// Requests in flight, by id. If a request expects further messages from the client
+    /// (follow-ups), the value is the queue for them.
     pub(super) in_flight_requests: Mutex<HashMap<u32, Option<FollowUpSender>>>,
     pub(super) user_connection: UserConnection,
 }
 
-/// The request slot (a buffer granted to the client in advance) in which a request arrived.
+/// The request slot in which a request arrived. A slot is a gateway buffer to which the client was
+/// given write access in advance.
 pub(super) struct OccupiedSlot {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
@@ -116,8 +118,8 @@ impl RequestState {
         }
     }
 
-    /// Reuses the state of one batch item for the item at index `item_index`. `item_context` holds the new
-    /// item's authorization decisions, or is `None` if that item is invalid.
+    /// Switches this state from one item of a batch to the item at `item_index`. `item_context`
+    /// holds the new item's authorization decisions, or is `None` if that item is invalid.
     pub(super) fn switch_to_item(
         &mut self,
         item_index: usize,
@@ -138,8 +140,8 @@ impl RequestState {
     }
 }
 
-/// The last RDMA WRITE of a GET, which is posted together with the response: its source, its
-/// destination and the source's memory permit.
+/// The last RDMA WRITE of a GET, which is posted together with the response. Holds the source
+/// buffer, the destination in the client's memory, and the buffer's memory permit.
 pub(super) type FinalWrite = Option<(Frozen, Remote, MemoryPermit)>;
 
 impl SessionContext {
@@ -193,7 +195,8 @@ impl SessionContext {
         format!("{:08X}{client_request_id:08X}", self.sender.connection.id())
     }
 
-    /// Sends the response. If the request arrived in a slot, grants that slot to the client again.
+    /// Sends the response, and records the request in the audit log and metrics. If the request
+    /// arrived in a slot, gives the client write access to that slot again.
     pub(super) async fn finish(
         &self,
         mut state: RequestState,
@@ -269,8 +272,8 @@ impl SessionContext {
         }
     }
 
-    /// Writes the audit record. The native protocol has no HTTP status, so the record has status
-    /// 200 on success, and only an error code on failure.
+    /// Writes the audit record. The RDMA protocol has no HTTP status. The record has status 200 on
+    /// success, and only an error code on failure.
     fn write_audit_record(
         &self,
         RequestState {

@@ -1,10 +1,10 @@
 //! In-memory copies of objects for which a client has opened a handle. Clients read a copy without
-//! involving the gateway's CPU (one-sided reads). There is one copy per user and object version,
+//! involving the gateway's CPU (*one-sided reads*). There is one copy per user and object version,
 //! and it exists as long as a handle uses it.
 //!
 //! The gateway does not see one-sided reads, so it cannot evict the least recently used copy. It
-//! evicts for fairness instead: only from a user who holds more memory than the requesting user
-//! would hold with the new copy.
+//! evicts for fairness instead. A user loses a copy only if that user holds more memory than the
+//! requester would hold with its new copy.
 //!
 //! Invariant: a copy's memory holds the verified plaintext of one object version, and is never
 //! reused for anything else.
@@ -31,9 +31,9 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of copies. Each needs a file descriptor, a memory mapping and possibly an RDMA
 /// registration.
 const COPIES_MAX: u64 = 1024;
-/// Delay between withdrawing a handle's access to a copy and revoking its RDMA read grants, so that
-/// READs in flight can finish. A READ that arrives after the revocation breaks the client's
-/// connection.
+/// How long a handle's RDMA read grants stay valid after the handle has lost access to a copy. The
+/// delay lets READs in flight finish. A READ that arrives after its grant is revoked breaks the
+/// client's connection.
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that `get_or_reserve` waits for other copies to release their memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,8 +55,8 @@ pub(super) struct ObjectCopies {
     counters: Arc<HandleCounters>,
     /// Never holds more than `COPIES_MAX` live copies.
     copies_by_key: Mutex<BTreeMap<CopyKey, Weak<ObjectCopy>>>,
-    /// Number of dropped `CopyLease`s whose grants are not revoked yet. Their copies' memory may be
-    /// released soon.
+    /// Number of dropped `CopyLease`s whose grants are still in their grace period. Their copies'
+    /// memory may be released soon.
     pending_revocation_count: AtomicUsize,
 }
 
@@ -172,9 +172,9 @@ impl ObjectCopies {
         Some(copy)
     }
 
-    /// Finds the user who holds the most memory, and evicts that user's largest copy. Does nothing
-    /// unless that user holds more than `user` would with `needed_bytes` added, or if an earlier
-    /// eviction is still in progress.
+    /// Evicts the largest copy of the user who holds the most memory. Does nothing if an earlier
+    /// eviction is still in progress. Also does nothing if that user holds no more than `user`
+    /// would after adding `needed_bytes`.
     ///
     /// Returns whether any eviction is now in progress.
     fn evict_from_largest_user(&self, user: &str, needed_bytes: u64) -> bool {
@@ -274,8 +274,7 @@ impl ObjectCopy {
         Ok(buffer.freeze(&self.owner.pool))
     }
 
-    /// Returns the table of block checksums for `exported_memory`, which must be the result of
-    /// [`ObjectCopy::load`].
+    /// Returns the table of block checksums. `export` must be the result of [`ObjectCopy::load`].
     pub(super) async fn checksum_table(
         &self,
         export: &Export,

@@ -1,9 +1,9 @@
-//! Code for direct reads, in which storage nodes write an object's data straight into the client's
-//! memory (see `tenfour_ops::direct`). It loops over a read's stripes, and limits the bytes in
-//! flight to a client with a window.
+//! Direct reads, in which storage nodes write an object's data straight into the client's memory
+//! (see `tenfour_ops::direct`). This module loops over a read's stripes, and limits the number of
+//! bytes in flight to one client (the *window*).
 //!
-//! The `send` module uses it for the native protocol. The `token` module uses it for HTTP requests
-//! that name an RDMA dynamically connected (DC) target.
+//! The `send` module uses it for the native RDMA protocol. The `token` module uses it for HTTP
+//! requests whose data goes to an RDMA dynamically connected (DC) target.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -25,7 +25,7 @@ use tokio::sync::{Mutex, Semaphore};
 /// longer than the session, in case the nodes' clocks are ahead.
 const CLOCK_SKEW_MAX: Duration = Duration::from_hours(1);
 
-/// The state of a native session to which direct reads were offered.
+/// The direct-read state of a client session that uses the native RDMA protocol.
 pub(crate) struct DirectSession {
     pub(crate) offer: DirectReadOffer,
     pub(crate) route: ClientRoute,
@@ -47,7 +47,7 @@ impl DirectSession {
                 ticket: backend.issue_ticket(rand::random(), expires_s)?,
                 min_bytes: settings.min_bytes,
             },
-            // The client must reach the nodes over the session's transport, because the digest
+            // The client must reach the nodes over the same transport as the gateway. The digest
             // algorithm and the decision not to encrypt were based on that transport.
             route: ClientRoute::NodeListener(connection.provider()),
             window_permits: Semaphore::new(settings.window_bytes as usize),
@@ -56,8 +56,8 @@ impl DirectSession {
     }
 }
 
-/// Runs `transfer_stripe` for each stripe of a direct read, with as much concurrency as the client's
-/// `window_permits` allows. The window has one permit per byte.
+/// Runs `transfer_stripe` for each stripe of a direct read. Stripes run concurrently as far as
+/// `window_permits` allows, at one permit per byte.
 ///
 /// After a failure, waits for the transfers in progress, because their nodes may still be writing.
 pub(crate) async fn for_each_stripe<E, F>(
@@ -104,7 +104,8 @@ where
     result
 }
 
-/// Returns the index ranges of consecutive chunks that were not delivered, and so have no digest.
+/// Returns the index range of each run of consecutive undelivered chunks. An undelivered chunk has
+/// `None` as its digest.
 pub(crate) fn undelivered_chunk_ranges(chunk_digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
     let (mut ranges, mut start) = (Vec::new(), 0);
     for run in chunk_digests.chunk_by(|left, right| left.is_some() == right.is_some()) {

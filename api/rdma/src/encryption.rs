@@ -1,5 +1,5 @@
 //! Server-side encryption for requests over RDMA. SSE-S3 and SSE-KMS are requested in headers, as
-//! over HTTP. An SSE-C key is sent in a separate field alongside the request.
+//! over HTTP. An SSE-C key (customer key) is sent in a separate field alongside the request.
 //!
 //! Invariant: a customer key is accepted only over an encrypted connection.
 
@@ -38,7 +38,7 @@ impl SessionContext {
     }
 }
 
-/// Adds the condition keys that the SSE-C headers would set over HTTP.
+/// Adds the IAM condition keys that the SSE-C headers would set over HTTP.
 pub(super) fn with_customer_key_conditions(
     access_request: AccessRequest,
     customer_key: Option<&CustomerKey>,

@@ -2,9 +2,10 @@
 //!
 //! - a notice that it has written a chunk of a PUT's body;
 //! - more of a CompleteUpload's part list;
-//! - the items of a batch;
+//! - the items (objects) of a `GetMany` or `PutMany` batch;
 //! - flow-control credit for more listing entries;
-//! - grants that let storage nodes write the chunks of a direct read into its memory.
+//! - RDMA access grants, with which storage nodes write object data straight into the client's
+//!   memory.
 
 use tenfour_types::direct::ChunkGrant;
 use tenfour_types::limits::PARTS_MAX;

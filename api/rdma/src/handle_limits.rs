@@ -1,5 +1,6 @@
-//! Limits how many object handles each user may open on this gateway, and the total size of the
-//! object versions that those handles pin. Reports the usage to the metadata service for `tenfour
+//! Per-user limits on object handles. A handle keeps one object version readable (*pins* it), even
+//! if the version is deleted. The limits apply to the number of handles on this gateway, and to the
+//! total size of the pinned versions. The usage is reported to the metadata service for `tenfour
 //! status`.
 
 use parking_lot::Mutex;
@@ -22,8 +23,8 @@ pub struct HandleLimits {
     pub handles_per_user: u64,
     /// Limit on the total size of the objects that a user's handles refer to.
     pub pinned_bytes_per_user: u64,
-    /// Memory budget in bytes for the object copies that serve one-sided RDMA reads; 0 disables
-    /// such reads.
+    /// Memory budget for the in-memory copies of objects that clients read with one-sided RDMA
+    /// READs, in bytes. 0 disables such reads.
     pub one_sided_memory_bytes: u64,
 }
 

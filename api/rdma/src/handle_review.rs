@@ -1,12 +1,12 @@
 //! Ends access through an object handle within a second after its user loses read permission.
 //!
-//! A user can lose permission without a configuration change: through a time condition in a policy,
-//! or a change to the object's tags or ACL. Every request through a handle is therefore authorized
-//! when it arrives.
+//! A user can lose permission without a change to the cluster configuration. A time condition in a
+//! policy may expire, or the object's tags or ACL may change. Every request through a handle is
+//! therefore authorized when it arrives.
 //!
-//! A loaded handle also gives the client one-sided reads of an in-memory copy of the object. The
-//! gateway does not see those reads, so it periodically reviews (reauthorizes) all loaded handles.
-//! A handle that cannot be reviewed in time loses access to its copy.
+//! A handle is *loaded* if the client can read an in-memory copy of its object with one-sided RDMA
+//! READs. The gateway does not see those reads, so it periodically reauthorizes (*reviews*) all
+//! loaded handles. A handle that cannot be reviewed in time loses access to its copy.
 
 use crate::context::SessionContext;
 use crate::handle_table::{HandleEntry, no_such_handle_error};
@@ -59,8 +59,8 @@ impl SessionContext {
         !version.is_allowed(&*self.server.backend) && !is_planted(Bug::HandleOutlivesPermission)
     }
 
-    /// Revokes handles whose user has lost read permission, and withdraws access to evicted copies.
-    /// Never returns. The three loops are separate, so that none delays another.
+    /// Closes handles whose user has lost read permission, and withdraws access to evicted copies.
+    /// Never returns. Runs three separate loops, so that none delays another.
     pub(super) async fn review_handles(
         self: Arc<Self>,
         mut config_updates: watch::Receiver<Arc<Config>>,
@@ -106,11 +106,11 @@ impl SessionContext {
         }
     }
 
-    /// Reviews one page of handles in each interval, which closes idle handles whose user has lost
+    /// Reviews one page of handles in each interval. This closes idle handles whose user has lost
     /// read permission.
     ///
-    /// The review also keeps the cached tags and ACLs fresh. Once a version is deleted, they can no
-    /// longer be looked up, and only the cached values remain.
+    /// The review also keeps the cached tags and ACLs fresh. That matters when a version is
+    /// deleted: they can then no longer be looked up, and only the cached values remain.
     async fn review_unloaded_handles(self: &Arc<Self>) {
         let (mut cursor_id, mut round_end_id) = (0, 0);
         loop {
@@ -134,8 +134,8 @@ impl SessionContext {
         }
     }
 
-    /// Looks up the tags and ACLs of the handles whose authorization depends on them, except those
-    /// already looked up after `fresh_since`.
+    /// Refreshes the cached tags and ACLs of the handles' objects. Skips an object if its
+    /// authorization does not depend on them, or if they were looked up after `fresh_since`.
     async fn refresh_attributes(
         &self,
         handles: &[HandleEntry],

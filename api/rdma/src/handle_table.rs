@@ -1,7 +1,9 @@
-//! The object handles of one session. Removing a handle unpins its object version, and stops
-//! counting the handle against the user's limits. It also drops the handle's `CopyLease`, which is
-//! its access to an in-memory copy of the object. Reads that have already started keep the version
-//! pinned until they finish.
+//! The object handles of one client session. A handle keeps one object version readable (*pins*
+//! it), and counts against its user's limits until it is removed. It may also hold a `CopyLease`,
+//! which gives the client access to an in-memory copy of the object.
+//!
+//! Removing a handle drops its lease and unpins the version. Reads that have already started keep
+//! the version pinned until they finish.
 
 use crate::copies::CopyLease;
 use crate::handle_limits::HandleCharge;

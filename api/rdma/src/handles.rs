@@ -1,5 +1,7 @@
-//! Opens object handles, and loads their objects into memory for one-sided reads. Other reads
-//! through a handle are served by the `objects` module, like any GET.
+//! Opens object handles. A handle pins one object version, so that the client can read it
+//! repeatedly. This module also *loads* a handle's object into gateway memory, where the client
+//! reads it with one-sided RDMA READs. Other reads through a handle are served by the `objects`
+//! module, like any GET.
 
 use crate::context::{RequestState, SessionContext};
 use crate::copies::{CopyLease, one_sided_unavailable_error};
@@ -24,7 +26,8 @@ use tenfour_types::native::{
 };
 use tenfour_types::{Headers, ObjectKey};
 
-/// Rejects `?open` and `?handle=ID` on an operation that would ignore them, such as a delete.
+/// Rejects the selectors `?open` and `?handle=ID` on an operation that would ignore them, such as a
+/// delete. A selector is a suffix of the request's bucket name.
 pub(super) fn validate_selector(
     selector: VersionSelector<'_>,
     operation: &Operation,
@@ -73,8 +76,8 @@ impl SessionContext {
         let key = object_key(key)?;
         let request = build_read_request(read, selector, state.customer_key.take())?;
         let mut outcome = request.get(backend, access, &key).await?;
-        // The object is still in the external bucket that is being imported. Only a version that
-        // this cluster stores can be pinned, so import it first.
+        // The bucket is being imported from another S3 store, and this object has not been copied
+        // yet. Only a version that this cluster stores can be pinned, so import it first.
         if let ReadOutcome::Open(_, object) = &outcome
             && object.is_from_import_source()
         {
@@ -221,7 +224,8 @@ impl SessionContext {
         })
     }
 
-    /// Grants the client read access to the first `len` of `source`.
+    /// Grants the client read access to the first `len` bytes of `source`. Adds the grants to
+    /// `grants`, and returns their remote addresses.
     fn grant_read_access(
         &self,
         source: &Frozen,

@@ -2,16 +2,21 @@
 //! `docs/PROTOCOL.md`.
 //!
 //! Start at [`RdmaServer`] in `server`, which accepts connections and limits their memory. `login`
-//! authenticates a connection, and `session` dispatches its concurrent requests to `objects`,
-//! `batch`, `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
-//! `body` receives the data of a PUT, and `send` sends the data of a GET. `handles` manages object
-//! handles, and `copies` holds the in-memory object copies for one-sided reads.
+//! authenticates a connection. `session` dispatches the connection's concurrent requests to
+//! `objects`, `batch`, `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP
+//! front end does. `body` receives the data of a PUT, and `send` sends the data of a GET.
+//!
+//! `handles` lets a client keep an object version open for repeated reads. `copies` holds in-memory
+//! copies of such objects, which clients read with one-sided RDMA READs.
 //!
 //! [`token`] implements a second mode, in which requests arrive over HTTP and only their bodies use
 //! RDMA.
 //!
-//! Invariants: no request is served before the login; the server never acts on memory that a client
-//! can still change; and no client can access another client's memory.
+//! Invariants:
+//!
+//! - No request is served before the login.
+//! - The server never acts on memory that a client can still change.
+//! - No client can access another client's memory.
 
 mod batch;
 mod body;
@@ -51,10 +56,10 @@ use tenfour_ops::counters::{HandleCounters, RequestCounters};
 use tenfour_rdma::{ListenEndpoint, Tunables};
 use tenfour_types::WireEncryption;
 
-/// Default size of the registered memory for external clients, in bytes. This memory is separate
-/// from the pool of the PUT and GET pipelines.
+/// Default size of the RDMA-registered memory for transfers with clients, in bytes. This memory is
+/// separate from the buffer pool of the PUT and GET pipelines.
 pub const CLIENT_MEMORY_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum size of the registered memory for external clients, in bytes.
+/// Minimum size of the RDMA-registered memory for transfers with clients, in bytes.
 pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
 
 /// Configuration of the RDMA server.
@@ -66,8 +71,8 @@ pub struct RdmaConfig {
     /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
     /// Size in bytes of the private buffer pool of each shared-memory (`shm`) client; 8 MiB by
-    /// default. The pools are taken from `memory_bytes`. Each client needs its own pool, because it
-    /// can read the whole pool that it maps.
+    /// default. The pools count against `memory_bytes`. Clients cannot share a pool, because a
+    /// client can read all of a pool that it has mapped.
     pub shm_client_pool_bytes: usize,
     /// Maximum number of connections; 512 by default.
     pub max_connections: usize,

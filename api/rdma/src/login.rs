@@ -1,8 +1,8 @@
-//! Authenticates a client before any of its requests is served. The client proves that it knows its
-//! secret key (see `tenfour_types::native::login`).
+//! Authenticates an RDMA client before any of its requests is served. The client sends a *proof*
+//! that it knows its secret key (see `tenfour_types::native::login`).
 //!
-//! A failed login does not reveal why it failed. Its timing reveals nothing either: an unknown user
-//! and a wrong proof cost the gateway the same work, including a refresh of the cached users.
+//! A failed login does not reveal why it failed, not even by its timing. An unknown user and a
+//! wrong proof cost the gateway the same work, including a refresh of the cached users.
 //!
 //! The only exception is expired temporary credentials. The client is told of the expiry, but only
 //! after it has proved that it knows their secret key.
@@ -75,8 +75,9 @@ impl Authenticator {
         }
     }
 
-    /// Runs the login, and returns the authenticated client and the session keys. `greetings` holds
-    /// the client's greeting, then the gateway's.
+    /// Runs the login. Returns the authenticated client, and the keys that authenticate the
+    /// connection's later messages. `greetings` holds the messages exchanged during connection
+    /// setup: the client's, then the gateway's.
     pub(super) async fn authenticate(
         &self,
         connection: &Connection,
@@ -240,7 +241,6 @@ pub(super) fn expired_token_error() -> Rejection {
     Rejection::new("ExpiredToken", "The provided token has expired.")
 }
 
-/// An authenticated client.
 pub(super) struct Client {
     pub(super) requester: Requester,
     session: Option<Arc<Session>>,

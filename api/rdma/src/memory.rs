@@ -1,5 +1,5 @@
-//! Registered memory for external clients. `tcp` and `verbs` clients share one pool. Each
-//! shared-memory (`shm`) client gets a private pool.
+//! RDMA-registered memory for transfers with clients. Clients on the `tcp` and `verbs` transports
+//! share one pool. Each shared-memory (`shm`) client gets a private pool.
 //!
 //! Over `tcp` and `verbs`, a client can access only the buffers granted to it. An `shm` client maps
 //! the whole pool, so that pool must hold no other client's data.
@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Granularity of per-user memory accounting, in bytes.
 const ACCOUNTING_UNIT_BYTES: usize = 4096;
-/// Interval between checks of whether a disconnected client's private pool is entirely free.
+/// How often to check whether all buffers of a disconnected client's private pool have been freed.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// No memory became available in time.
@@ -132,8 +132,8 @@ impl ClientMemory {
 }
 
 impl Drop for ClientMemory {
-    /// Keeps a private pool counted against the budget until all its buffers are free, since a
-    /// client that disconnected abruptly may still be reading them.
+    /// Keeps a private pool counted against the budget until all its buffers are free. A client
+    /// that disconnected abruptly may still be reading them.
     fn drop(&mut self) {
         let Some(permit) = self.private_pool_permit.take() else {
             return;
@@ -160,7 +160,8 @@ pub(super) struct ClientAllocator {
     user_share_permits: Option<Arc<Semaphore>>,
 }
 
-/// A charge against the user's share of the shared pool; `None` for a private pool.
+/// Counts a buffer against the user's share of the shared pool until dropped. `None` for a buffer
+/// from a private pool.
 pub(super) type MemoryPermit = Option<OwnedSemaphorePermit>;
 
 /// Returns how much of a pool one user may hold, in units of `ACCOUNTING_UNIT_BYTES`.
@@ -219,9 +220,9 @@ impl ClientAllocator {
         Some((self.pool.try_lease(bytes)?, permit))
     }
 
-    /// Allocates a buffer for a request slot, which is granted to the client in advance to hold its
-    /// requests. The client keeps the slot for as long as it is connected, so this succeeds only if
-    /// more than half of the pool is free.
+    /// Allocates a request slot, which is a buffer that the client can write its requests into. The
+    /// client keeps the slot for as long as it is connected. To leave memory for transfers, this
+    /// succeeds only if more than half of the pool is free.
     pub(super) fn try_lease_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()

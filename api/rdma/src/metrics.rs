@@ -1,5 +1,5 @@
-//! Request metrics for RDMA. The native protocol has error codes but no HTTP status, so the status
-//! is derived from the code.
+//! Request metrics for RDMA. The RDMA protocol has S3 error codes but no HTTP status, so the status
+//! label is derived from the error code.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

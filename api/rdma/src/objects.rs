@@ -36,7 +36,7 @@ pub(super) fn new_access_request(
     Ok(context.requester.access_request(name, expected_owner))
 }
 
-/// Adds the actions and condition keys of the equivalent HTTP operation, so that a request is
+/// Adds the IAM actions and condition keys of the equivalent HTTP operation, so that a request is
 /// authorized identically over RDMA and HTTP.
 pub(super) fn access_request_for_operation(
     access: &AccessRequest,
@@ -252,8 +252,8 @@ impl SessionContext {
         }
     }
 
-    /// Returns an object's metadata for a response without data. Omits the checksums if the
-    /// requester may not use the object's encryption key.
+    /// Returns an object's metadata for a HEAD or "not modified" response. Omits the checksums if
+    /// the requester may not use the object's encryption key.
     fn object_info_without_data(
         &self,
         access: &AccessRequest,

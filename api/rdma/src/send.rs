@@ -1,9 +1,13 @@
 //! Sends the data of a GET in the native RDMA protocol. The data either passes through the gateway,
-//! or the storage nodes write it straight to the client (a direct read).
+//! or the storage nodes write it straight to the client (a *direct read*).
 //!
-//! For each stripe of a direct read, the gateway tells the client which node will send each chunk.
-//! The client grants each node write access for its chunks, and the gateway then tells the nodes to
-//! send them. The gateway itself sends any chunks that do not arrive.
+//! A direct read proceeds stripe by stripe. A *chunk* is the part of the requested data that one
+//! node holds. For each stripe:
+//!
+//! 1. The gateway tells the client which node will send each chunk (`Assign`).
+//! 2. The client gives each node write access to the memory for its chunks (a *grant*).
+//! 3. The gateway tells the nodes to write their chunks, and itself sends any that do not arrive.
+//! 4. The gateway sends the chunks' digests (`Delivered`).
 //!
 //! Invariant: the client has a chunk's data before it receives the `Delivered` message for that
 //! chunk. Either the chunk's RDMA WRITE has completed, or it was posted ahead of the message on the
@@ -28,8 +32,9 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 impl SessionContext {
-    /// Sends `body`, which is `range_bytes` long, to the client. Returns the data's digest and the
-    /// last RDMA WRITE. The caller must post that WRITE together with the response.
+    /// Sends `body`, which is `range_bytes` long, to the client. Returns the data's digest, and the
+    /// last RDMA WRITE, which has not been posted yet. The caller must post it together with the
+    /// response.
     ///
     /// A direct read sends the client one digest per chunk. In that case the returned digest is all
     /// zeros, and there is no WRITE.
@@ -103,8 +108,8 @@ struct DirectRead<'a> {
     session: &'a DirectSession,
     request_id: u32,
     /// Receives the client's grants. Locked from the time an `Assign` message is sent until its
-    /// grants arrive. Only one `Assign` is therefore outstanding, so grants need not say which one
-    /// they answer.
+    /// grants arrive. So only one `Assign` is outstanding at a time, and grants need not identify
+    /// the `Assign` that they respond to.
     follow_ups: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
     digest_kind: DigestKind,
     range_bytes: u64,
@@ -175,7 +180,8 @@ impl DirectRead<'_> {
         .await
     }
 
-    /// Sends the client the endpoints of the stripe's nodes, unless they were already sent.
+    /// Sends the client the endpoints of the stripe's nodes, unless they were already sent in this
+    /// session.
     async fn announce_nodes(&self, stripe: &dyn DirectStripe) -> Result<(), Rejection> {
         let mut announced_nodes = self.session.announced_nodes.lock().await;
         for (index, chunk) in stripe.chunks().iter().enumerate() {

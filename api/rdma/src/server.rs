@@ -1,4 +1,5 @@
-//! The RDMA listener: limits connections, assigns memory to each client, and runs the sessions.
+//! The listener for S3 over RDMA. It limits connections, assigns memory to each client, and runs
+//! one session for each client that logs in.
 
 use crate::context::ServerState;
 use crate::copies::ObjectCopies;
@@ -150,8 +151,8 @@ impl RdmaServer {
         self.run_boxed(Box::pin(shutdown_signal))
     }
 
-    /// Boxed and not generic, so that the server's code is compiled once in this crate instead of
-    /// in each caller.
+    /// Not generic, and returns a boxed future. The server's code is therefore compiled once in
+    /// this crate, instead of in each caller.
     #[inline(never)]
     fn run_boxed(self, shutdown_signal: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(self.run_until(shutdown_signal))
@@ -316,8 +317,8 @@ impl PendingClient {
         }
         connection.close().await;
         drop(connection);
-        // Release the memory before the connection permit, so that the next admitted client finds
-        // memory available.
+        // Release the memory before the connection permit, so that the next client to be admitted
+        // can use that memory.
         drop((client_memory, permit));
         tracing::debug!(
             authenticated = is_authenticated.load(Ordering::Relaxed),

@@ -1,8 +1,10 @@
-//! One client's session, from the welcome message that follows the login until the connection ends.
+//! One RDMA client's session. It starts with the welcome message that follows the login, and lasts
+//! until the connection ends.
 //!
-//! One task receives the client's frames and spawns a task per request, which sends its own
-//! response. A request arrives as an ordinary message, or as an RDMA WRITE into a request slot (a
-//! buffer granted to the client in advance).
+//! One task receives the client's frames, which are authenticated and numbered messages. It spawns
+//! a task per request, and each of those sends its own response. A request arrives as an ordinary
+//! message, or as an RDMA WRITE into a *request slot*. That is a gateway buffer to which the client
+//! was given write access in advance. Any further messages for the same request are *follow-ups*.
 //!
 //! A frame that is out of sequence or violates the protocol comes from an impostor or a faulty
 //! client. It ends the session without a response.
@@ -226,8 +228,8 @@ impl Session {
                     Err(error) if error.is_panic() => Err(SessionEndReason::HandlerPanicked),
                     _ => Ok(()),
                 },
-                // Check against the backend's current configuration. The one in the watch channel
-                // may be older than the one that this session logged in with.
+                // Check the credentials against the backend's current configuration. The one in the
+                // watch channel may be older than the one that this session logged in with.
                 Ok(()) = config_updates.changed() => {
                     config_updates.mark_unchanged();
                     self.check_still_authorized(&self.context.server.backend.config())
@@ -250,7 +252,7 @@ impl Session {
         }
     }
 
-    /// Ends the session if its credentials are no longer valid.
+    /// Fails, which ends the session, if the client's credentials are no longer valid.
     fn check_still_authorized(&self, config: &Config) -> Result<(), SessionEndReason> {
         self.client
             .check_still_valid(config)

@@ -1,9 +1,9 @@
-//! A session's request slots: gateway buffers into which the client may write a small request and
-//! its body, by RDMA WRITE. A grant gives the client write access to one slot for one request.
-//! Sealing the slot revokes that access.
+//! A session's request slots. A slot is a gateway buffer into which the client may write a small
+//! request and its body, by RDMA WRITE. A *grant* gives the client write access to one slot for one
+//! request. *Sealing* the slot revokes that access.
 //!
-//! A slot's life cycle: granted → written by the client → sealed → read by the request handler →
-//! granted again under a new remote key, which is sent with the response.
+//! A slot is granted, written by the client, sealed, and then read by the request handler. It is
+//! then granted again under a new remote key, which is sent with the response.
 
 use crate::memory::ClientAllocator;
 use parking_lot::Mutex;

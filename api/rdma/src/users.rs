@@ -1,5 +1,5 @@
-//! Per-user limits for connected clients. Also watches the cluster configuration, so that a session
-//! ends when its credentials are revoked.
+//! Per-user limits for connected RDMA clients. Also watches the cluster configuration, so that a
+//! client's session ends when its credentials are revoked.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_PER_USER_MAX: usize = 1024;
-/// Interval between checks of the gateway's cached configuration. The cache itself is refreshed
-/// every `CONFIG_REFRESH_INTERVAL`.
+/// Interval between checks of whether the gateway's cached configuration has changed. The cache
+/// itself is refreshed every `CONFIG_REFRESH_INTERVAL`.
 ///
 /// Revoking credentials must end their sessions within one second, so the sum of the two intervals
 /// must stay well below that.
@@ -86,10 +86,11 @@ impl ConnectedUsers {
     }
 }
 
-/// Notifies sessions of each new configuration version. The metadata service normally pushes
-/// updates to the gateway's cache within milliseconds, but a metadata replica that is cut off by a
-/// network partition sends none. The cache is therefore also refreshed explicitly while clients are
-/// connected.
+/// Notifies sessions of each new configuration version.
+///
+/// The metadata service normally pushes updates to the gateway's cache within milliseconds. But the
+/// gateway's metadata replica sends none while it is cut off by a network partition. The cache is
+/// therefore also refreshed explicitly while clients are connected.
 pub(super) async fn watch_config(
     backend: Arc<dyn Backend>,
     config_sender: watch::Sender<Arc<Config>>,
@@ -102,7 +103,7 @@ pub(super) async fn watch_config(
             && last_refresh_at.elapsed() >= CONFIG_REFRESH_INTERVAL
         {
             last_refresh_at = Instant::now();
-            // Time out, because a stalled refresh would otherwise stop this loop from forwarding
+            // Limit the wait. A stalled refresh would otherwise stop this loop from forwarding
             // pushed updates to the sessions.
             match timeout(CONFIG_REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}

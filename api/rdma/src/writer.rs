@@ -10,8 +10,8 @@ use tenfour_ops::transfer::ReadError;
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
 use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
 
-/// Writes a GET's data into the client's memory. The data is copied once into the server's
-/// registered memory, and hashed there.
+/// Writes a GET's data into the client's memory. The data is copied once into buffers of registered
+/// memory (chunks), and hashed there. Each chunk is sent with one RDMA WRITE.
 pub(crate) struct ClientMemoryWriter<'a> {
     context: &'a SessionContext,
     destination: Option<Remote>,
@@ -159,8 +159,8 @@ impl<'a> ClientMemoryWriter<'a> {
         }
     }
 
-    /// Returns the digest of all data, and the WRITE of the last chunk. The caller must post that
-    /// WRITE together with the response.
+    /// Returns the digest of all data, and the WRITE of the last chunk, which has not been posted
+    /// yet. The caller must post it together with the response.
     pub(crate) fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last_chunk = self.current_chunk.take();
         let destination = last_chunk

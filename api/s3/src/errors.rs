@@ -1,5 +1,5 @@
-//! Converts operation errors (`tenfour_ops::rejection`) and HTTP-level errors to the error type of
-//! the S3 library (`s3s`).
+//! Converts this project's S3 errors (`Rejection`) to the error type of the S3 library (`s3s`).
+//! Also has constructors for errors in the HTTP layer.
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
@@ -21,7 +21,7 @@ pub fn custom_rejection(
     Rejection::new(code, message).with_status(status)
 }
 
-/// The error for an unsupported feature.
+/// Creates a `NotImplemented` error that names the unsupported `feature`.
 pub fn not_implemented(feature: &str) -> Rejection {
     let message = format!("{feature} is not supported: send the request without it.");
     rejection(S3ErrorCode::NotImplemented, message)
@@ -30,8 +30,8 @@ pub fn not_implemented(feature: &str) -> Rejection {
 /// Converts an error to the S3 library's type.
 pub fn to_s3_error(error: impl Into<Rejection>) -> S3Error {
     let rejection: Rejection = error.into();
-    // Over HTTP, report `InvalidPartNumber` as 400 `InvalidPart`, as Ceph's s3-tests expect. The
-    // native protocol keeps the original code.
+    // Report `InvalidPartNumber` as 400 `InvalidPart`, as Ceph's s3-tests expect. This applies only
+    // to HTTP. Clients of tenfour's native protocol get the original code.
     if rejection.code() == "InvalidPartNumber" {
         return S3Error::with_message(S3ErrorCode::InvalidPart, rejection.message().to_owned());
     }

@@ -26,8 +26,8 @@ use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::listing::{decode_continuation_token, encode_continuation_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
-/// Number of split points at the start of a fuzz input. Each is one byte: an offset at which the
-/// rest of the input is split into HTTP body frames.
+/// Number of leading bytes of a `chunked` input that are split points. A split point is an offset
+/// at which the rest of the input is cut into HTTP body frames.
 const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET_KEY: &str = "secret";
@@ -138,8 +138,10 @@ fn decode_in_frames(
     Ok((data, decoder.trailers().to_vec()))
 }
 
-/// Parses a request head (method and URI, then one header per line), and checks that no SigV4
-/// request is admitted with unsigned `x-amz-*` headers.
+/// Checks the invariants of `admit_request`, which validates a request before its signature is
+/// verified. For example, it must reject a SigV4 request with unsigned `x-amz-*` headers.
+///
+/// The input is a request head: the method and URI, then one header per line.
 pub fn request(bytes: &[u8]) -> bool {
     let Some(parts) = parse_request_head(bytes) else {
         return false;
@@ -268,7 +270,8 @@ fn assert_admission_invariants(parts: &Parts, admitted_request: &AdmittedRequest
     }
 }
 
-/// Runs the header parsers that are applied to an admitted request.
+/// Runs the parsers that the server applies to the headers and URI of an admitted request, and
+/// checks their results.
 fn run_header_parsers(parts: &Parts) {
     if let Ok(stored_headers) = headers::stored_headers(&parts.headers) {
         assert!(stored_headers.bytes() <= HEADERS_BYTES_MAX);
@@ -307,7 +310,8 @@ fn run_header_parsers(parts: &Parts) {
     }
 }
 
-/// Checks that a browser form's file is the same whether the body arrives at once or byte by byte.
+/// Checks that the file extracted from a browser form upload is the same whether the body arrives
+/// at once or byte by byte.
 pub fn form(bytes: &[u8]) -> bool {
     let Some(form) = ParsedForm::parse(bytes) else {
         return false;
@@ -343,7 +347,8 @@ pub fn xml(bytes: &[u8]) -> bool {
 
 /// Checks that continuation tokens, ETags and checksums each have one canonical encoding.
 ///
-/// Also checks that the key list of a multi-object read (a bundle request) survives a round trip.
+/// Also checks that the key list of a bundle request survives a round trip. A bundle request reads
+/// several objects at once.
 pub fn text(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
@@ -399,8 +404,8 @@ mod tests {
     use super::*;
     use tenfour_types::sigv4::sha256_hex;
 
-    /// Builds a fuzz input: four split points, then an `aws-chunked` body with signed chunks, and
-    /// signed trailers if there are any.
+    /// Builds an input for `chunked`: four split points, then an `aws-chunked` body. The chunks and
+    /// any trailers are signed.
     fn signed_fuzz_input(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
         let signer = ChunkVerifier::new(SECRET_KEY, AMZ_DATE, CREDENTIAL_SCOPE, SEED_SIGNATURE);
         let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));

@@ -1,10 +1,15 @@
-//! S3 over HTTP: the server, request validation, and the mapping between the types of the S3
-//! library (s3s) and ours. Only this crate and `tenfour-admin` use the library's types.
+//! Serves S3 over HTTP. This crate validates requests, and converts between the types of the S3
+//! library (`s3s`) and ours. Only this crate and `tenfour-admin` use the library's types.
 //!
-//! Start reading at [`Server`] in `server`, which handles sockets and limits. [`request`] rejects
-//! or normalizes requests that s3s would misinterpret. s3s then verifies the signature and routes
-//! to `service`, which implements the operations with [`tenfour_ops`]. Object data bypasses s3s:
-//! [`body`] reads it from the socket directly into the PUT pipeline's buffers.
+//! A request passes through these steps:
+//!
+//! 1. [`Server`] accepts the connection and enforces limits.
+//! 2. [`request`] rejects or normalizes requests that s3s would misinterpret.
+//! 3. s3s verifies the signature and routes the request to `service`.
+//! 4. `service` performs the operation with [`tenfour_ops`].
+//!
+//! Object data bypasses s3s. [`body`] reads it from the socket directly into the PUT pipeline's
+//! buffers.
 
 pub mod body;
 mod cors;
@@ -45,9 +50,11 @@ pub struct HttpConfig {
     pub listen: SocketAddr,
     /// The region that signatures must name; `us-east-1` by default.
     pub region: String,
-    /// Base domain for virtual-hosted requests. A request to any other host is parsed as
-    /// path-style; if this is unset, all requests are. Such a request is rejected if its host name
-    /// begins with a bucket's name, because it was probably meant as virtual-hosted.
+    /// Base domain for virtual-hosted requests. Requests to hosts outside this domain are parsed as
+    /// path-style. If this is unset, all requests are path-style.
+    ///
+    /// A path-style request is rejected if its host name begins with a bucket's name, because the
+    /// client probably meant it as virtual-hosted.
     pub domain: Option<String>,
     /// The kinds of request that may use SigV2; by default, only presigned URLs and browser
     /// forms.
@@ -55,15 +62,15 @@ pub struct HttpConfig {
     /// Maximum number of concurrent connections; 1,024 by default. At the limit, idle connections
     /// are closed to admit new ones.
     pub max_connections: usize,
-    /// Time allowed for in-flight requests to finish at shutdown; 20 s by default. New requests are
-    /// still served for most of that time.
+    /// Time allowed for in-flight requests to finish at shutdown; 20 s by default. The server keeps
+    /// serving new requests for most of that time.
     pub shutdown_timeout: Duration,
     /// TLS certificate and key. Without them, plain HTTP is served.
     pub tls: Option<TlsFiles>,
     /// Load balancers that are trusted to report client addresses; none by default.
     pub trusted_proxies: TrustedProxies,
-    /// Settings for RDMA transfers that clients request with a token in an HTTP header; disabled by
-    /// default.
+    /// Settings for S3 over RDMA, in which a client describes its memory with a token in an HTTP
+    /// header. Disabled by default.
     pub rdma_tokens: TokenConfig,
     /// The audit log; disabled by default.
     pub audit: AuditLog,
@@ -71,8 +78,8 @@ pub struct HttpConfig {
     pub request_counters: Arc<RequestCounters>,
     /// Traces a sample of requests; disabled by default.
     pub tracer: Tracer,
-    /// Interval at which buffered server access logs are written to their target buckets; 5 minutes
-    /// by default.
+    /// Interval at which buffered S3 server access logs are written to their destination buckets; 5
+    /// minutes by default.
     pub bucket_log_interval: Duration,
 }
 

@@ -1,4 +1,5 @@
-//! Non-S3 routes that share the S3 listener. `tenfour-admin` implements them.
+//! Routes that share the S3 listener: the admin APIs (including IAM and STS) and the web console.
+//! `tenfour-admin` implements them.
 
 use crate::HttpConfig;
 use crate::errors::Rejection;
@@ -9,7 +10,7 @@ use hyper::http::request::Parts;
 use s3s::HttpResponse;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 
-/// Creates the routes of a listener.
+/// Creates the non-S3 routes for one listening socket.
 pub trait RouteProvider: Sync {
     /// Creates the routes of the IAM, STS and admin APIs. They share `key_usage` with the S3 API,
     /// so that each use of an access key is recorded once.

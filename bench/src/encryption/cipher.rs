@@ -1,5 +1,6 @@
 //! Measures single-core AES-256-GCM throughput in two ways: with the gateway's own encryption code,
-//! and with `openssl speed`. The gateway encrypts a stripe in chunks called packages.
+//! and with `openssl speed`. A stripe is the unit of erasure coding. The gateway encrypts it in
+//! chunks called packages.
 
 use anyhow::{Context, Result};
 use std::hint::black_box;
@@ -28,7 +29,7 @@ pub(super) struct CipherThroughput {
 }
 
 impl CipherThroughput {
-    /// Takes about 1.5 s on one core.
+    /// Measures all three rates, which takes about 1.5 s on one core.
     pub(super) fn measure() -> Result<Self> {
         Ok(Self {
             encrypt_bytes_per_second: measure_encrypt()?,

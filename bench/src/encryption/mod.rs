@@ -22,7 +22,8 @@ use tenfour_client::S3;
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Duration of each run against a bucket. Must be well above the 10 ms resolution of CPU times.
+/// Duration of each run against a bucket. Must be well above 10 ms, the resolution of the kernel's
+/// CPU time accounting.
 const RUN_DURATION: Duration = Duration::from_secs(1);
 /// Maximum total size of the objects that the benchmark stores in each bucket.
 const STORED_BYTES_MAX: ByteSize = ByteSize::mib(1024);
@@ -35,8 +36,8 @@ const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><
 pub struct EncryptionArguments {
     #[command(flatten)]
     gateway: GatewayArguments,
-    /// Object size. Objects are stored in --bucket, and in a second bucket with the suffix `-sse`,
-    /// whose default encryption is set to SSE-S3.
+    /// Object size. Unencrypted objects are stored in --bucket. Encrypted objects are stored in a
+    /// second bucket, whose name has the suffix `-sse` and whose default encryption is SSE-S3.
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     size: ByteSize,
     /// Requests in flight.
@@ -57,8 +58,8 @@ struct BucketLoad {
     workers: Vec<Worker>,
 }
 
-/// Results of one operation over one transport. Each round has two measurements: `[plaintext,
-/// encrypted]`.
+/// Results of one operation over one transport. Each round has two measurements: first for the
+/// unencrypted bucket, then for the encrypted one.
 struct OperationResults {
     operation: Operation,
     transport: String,
@@ -192,8 +193,8 @@ async fn connect_transports(
     Ok(transports)
 }
 
-/// Runs the plaintext load and the encrypted load. Their order alternates from one round to the
-/// next.
+/// Runs the unencrypted load and the encrypted load, and returns their measurements in that order.
+/// Which of them runs first alternates from one round to the next.
 async fn run_alternating(
     [plain_load, encrypted_load]: &mut [BucketLoad; 2],
     operation: Operation,
@@ -214,8 +215,8 @@ async fn run_alternating(
 }
 
 impl BucketLoad {
-    /// Creates the load and runs one untimed round of PUTs, which sets up connections and memory
-    /// and stores the objects for the GETs.
+    /// Creates the load and runs one untimed round of PUTs. That round sets up connections and
+    /// memory, and stores the objects that the GETs will read.
     async fn warm_up(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
         let objects = ObjectSet::new(
             format!("bench/encryption/{}", arguments.size),

@@ -20,7 +20,8 @@ pub(super) struct Report {
 }
 
 /// One row of the report. Times are gateway CPU time per operation. `added_ms` is the extra time
-/// with encryption, and `openssl_ms` is the time that OpenSSL needs to encrypt one object.
+/// that encryption costs. `openssl_ms` is the time that OpenSSL needs to encrypt one object.
+/// `added_by_openssl` is the ratio of the two.
 #[derive(Serialize)]
 struct ReportRow {
     operation: &'static str,
@@ -175,9 +176,9 @@ impl ReportRow {
     }
 }
 
-/// Returns the gateway's CPU time per operation. Nodes and metadata replicas are left out: they do
-/// the same work for both buckets, and would only add noise. If no process is known to be a gateway
-/// (as with `--pids`), counts all measured processes.
+/// Returns the gateway's CPU time per operation. Nodes and metadata replicas are left out, because
+/// they do the same work for both buckets and would only add noise. With `--pids`, no process is
+/// known to be a gateway, so all measured processes count.
 fn gateway_cpu_ms(measurement: &Measurement) -> f64 {
     let cpu_seconds = measurement
         .server_cpu_by_role
@@ -191,7 +192,8 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     quantile(values, 0.5)
 }
 
-/// Returns the quantile `probability` (0 to 1), interpolating linearly between the two nearest values.
+/// Returns the quantile at `probability`, which is between 0 and 1. Interpolates linearly between
+/// the two nearest values.
 fn quantile(values: impl Iterator<Item = f64>, probability: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

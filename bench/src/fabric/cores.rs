@@ -1,6 +1,5 @@
-//! Pins each process of the benchmark to its own core. If two busy-polling processes share a core,
-//! even briefly, one cannot respond until the other has stopped spinning, which inflates the
-//! latency.
+//! Pins each of the benchmark's two busy-polling processes to its own core. On a shared core, one
+//! process could not respond until the other had stopped spinning, which would inflate the latency.
 
 use anyhow::Result;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -35,7 +34,6 @@ impl Drop for AffinityGuard {
     }
 }
 
-/// Pins this thread to a core.
 pub(super) fn pin_to_core(core_id: usize) -> Result<()> {
     let mut cpu_set = CpuSet::new();
     cpu_set.set(core_id);

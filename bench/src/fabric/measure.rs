@@ -1,4 +1,5 @@
-//! The measuring side of `tenfour bench fabric`: starts the peer process and times the operations.
+//! The measuring process of `tenfour bench fabric`. It starts a second process (the peer), and
+//! times RDMA operations against it.
 
 use super::cores::AffinityGuard;
 use super::peer::{
@@ -35,7 +36,8 @@ pub(super) struct Measurement {
     pub(super) size: ByteSize,
     pub(super) latency_ns: Histogram<u64>,
     cpu_seconds: f64,
-    /// Operations per second, with many in flight.
+    /// Throughput with many operations in flight. `None` if only latency is measured for this kind
+    /// of operation.
     pub(super) operations_per_second: Option<f64>,
 }
 
@@ -81,7 +83,8 @@ struct BenchSession {
     send_buffer: Frozen,
     /// The peer's memory regions: `(writable, readable)`.
     peer_regions: (Remote, Remote),
-    /// The region that the peer writes to.
+    /// The grant that lets the peer write to this process's buffer. Dropping it revokes that
+    /// access.
     _local_region: Grant<Unsealed>,
     _socket_dir: tempfile::TempDir,
     _affinity_guard: Option<AffinityGuard>,

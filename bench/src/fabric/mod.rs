@@ -1,14 +1,16 @@
-//! `tenfour bench fabric`: measures the fabric (the RDMA transport layer) alone, between two
-//! processes on this machine.
+//! `tenfour bench fabric`: measures the RDMA transport layer (the fabric) in isolation, between two
+//! processes on this machine. The second process ([`peer`]) runs this same binary.
 //!
-//! The second process is this same binary ([`peer`]). Each kind of operation is measured at each
-//! size and over each transport (`Provider`). Latency is measured with one operation in flight, and
-//! throughput with many. `tcp` is measured in plaintext, with TLS, and with the custom encryption
-//! that older releases use instead of TLS (`Encryption::Legacy`).
+//! Each kind of operation is measured at each size, over each transport. A transport is called a
+//! `Provider`, as in libfabric. Latency is measured with one operation in flight, and throughput
+//! with many. The `tcp` transport is measured three times: in plaintext, with TLS, and with the
+//! custom encryption of older releases (`Encryption::Legacy`).
 //!
-//! Every transport is measured in event-driven mode, which the servers use. Transports that support
-//! busy-polling are also measured in that mode, with each process pinned to its own core. All
-//! latencies come from this process's clock. For a ping-pong, the latency is half the round trip.
+//! Every transport is measured in event-driven mode, as the servers use it. Transports that support
+//! busy-polling are also measured in that mode, with each process pinned to its own core.
+//!
+//! All latencies are timed by this process. If the peer echoes an operation (a ping-pong), the
+//! reported latency is half the round trip.
 
 mod cores;
 mod measure;
@@ -31,7 +33,8 @@ use tenfour_types::WireEncryption;
 
 /// Size of each process's registered memory pool, which holds all buffers of the benchmark.
 const POOL_BYTES: usize = 64 << 20;
-/// Maximum operation size, which is also the size of each registered region.
+/// Maximum size of one operation. It is also the size of each buffer that the other process may
+/// access.
 const OPERATION_BYTES_MAX: u64 = 1 << 20;
 
 /// Options of `tenfour bench fabric`.
@@ -57,7 +60,7 @@ pub struct FabricBenchArguments {
     /// Busy-poll for this many microseconds before sleeping; 0 skips the busy-polling runs.
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 100)]
     spin: u64,
-    /// Outstanding operations when measuring throughput.
+    /// Number of operations in flight when measuring throughput.
     #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=64))]
     depth: u16,
     /// Also write the results to this file as JSON.
@@ -95,11 +98,12 @@ impl PollMode {
 enum Encryption {
     None,
     Tls,
-    /// The custom encrypted record format that release be64bb09 uses instead of TLS.
+    /// The custom encrypted record format that older releases, such as commit be64bb09, use instead
+    /// of TLS.
     Legacy,
 }
 
-/// Parameters for measuring one transport in one mode.
+/// Parameters for measuring one transport with one encryption setting and one polling mode.
 #[derive(Clone, Debug)]
 struct RunConfig {
     provider: Provider,
@@ -196,7 +200,7 @@ fn transport_label(provider: Provider, encryption: Encryption) -> String {
     }
 }
 
-/// Returns the combinations of encryption and mode to measure for `provider`.
+/// Returns the combinations of encryption and polling mode to measure for `provider`.
 fn variants_to_measure(provider: Provider, spin_us: u64) -> Vec<(Encryption, PollMode)> {
     let encryptions: &[Encryption] = match provider {
         Provider::Tcp => &[Encryption::None, Encryption::Tls, Encryption::Legacy],
@@ -209,8 +213,9 @@ fn variants_to_measure(provider: Provider, spin_us: u64) -> Vec<(Encryption, Pol
         .collect()
 }
 
-/// Returns the modes to measure. Busy-polling is skipped for TCP, which always blocks in the
-/// kernel. It is also skipped on a single core, because each process needs its own.
+/// Returns the polling modes to measure. Busy-polling is skipped for TCP, which always blocks in
+/// the kernel. It is also skipped on a single-core machine, because each busy-polling process needs
+/// its own core.
 fn poll_modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     let busy_mode = PollMode::Busy(Duration::from_micros(spin_us));

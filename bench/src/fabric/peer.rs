@@ -1,14 +1,19 @@
-//! The peer process of `tenfour bench fabric`. It echoes messages and WRITEs with immediate data,
-//! and grants access to its memory on request.
+//! The peer process of `tenfour bench fabric`, which responds to the measuring process. It echoes
+//! messages and WRITEs with immediate data. On request, it also creates a grant, which is a
+//! revocable permission to access one of its buffers remotely.
 //!
-//! A memory region is encoded as its address (8 bytes), length (4 bytes) and key (8 bytes). First,
-//! each side sends a setup message that describes its writable region. The peer's setup message
-//! also describes its readable region. Every later message starts with a type byte:
+//! First, each process sends a setup message that describes its writable memory region. The peer's
+//! setup message also describes its readable region. A region is encoded as its address (8 bytes),
+//! length (4 bytes) and remote key (8 bytes).
+//!
+//! Every later message to the peer starts with a type byte:
 //!
 //! - `PING`, then any bytes: echoed.
 //! - `NO_REPLY`, then any bytes: ignored.
-//! - `GRANT_REQUEST`, then a length (4 bytes): the peer replies with a writable region of that
-//!   length. It acknowledges the next WRITE with immediate by sending "done".
+//! - `GRANT_REQUEST`, then a 4-byte length: answered with a writable region of that length.
+//!
+//! After a `GRANT_REQUEST`, the peer does not echo the next WRITE with immediate data. Instead, it
+//! revokes the grant and sends "done".
 
 use super::{OPERATION_BYTES_MAX, open_domain};
 use anyhow::{Context, Result, bail};
@@ -19,10 +24,9 @@ use tenfour_rdma::{
 };
 use tenfour_types::WireEncryption;
 
-/// Environment variable that passes the shared key to the peer.
+/// Environment variable that passes the connection's authentication key to the peer process.
 pub(super) const KEY_ENV_VAR: &str = "TENFOUR_BENCH_KEY";
-/// Lifetime of memory grants (permissions to access a buffer remotely). Longer than any
-/// measurement.
+/// Lifetime of each grant. It is longer than any measurement, so no grant expires while in use.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) const PING: u8 = 0;
 pub(super) const NO_REPLY: u8 = 1;
@@ -116,8 +120,8 @@ struct Peer {
     echo_payload_buffer: Frozen,
     /// The measuring process's region, which this peer may write to.
     measuring_process_region: Remote,
-    /// The buffer that the measuring process has requested with `GRANT_REQUEST` but not yet written
-    /// to.
+    /// The grant created for the last `GRANT_REQUEST`, until the measuring process has written to
+    /// its buffer.
     pending_grant: Option<Grant>,
 }
 

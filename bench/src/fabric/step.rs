@@ -1,5 +1,5 @@
-//! Drives one kind of operation for `tenfour bench fabric`, either one at a time or with many
-//! outstanding.
+//! Issues the operations that `tenfour bench fabric` measures. They run one at a time to measure
+//! latency, or with many in flight to measure throughput.
 
 use super::peer::{GRANT_REQUEST, NO_REPLY, PING, decode_remote};
 use super::{ByteSize, RunConfig};
@@ -14,7 +14,8 @@ use tenfour_rdma::{
 pub(super) enum OperationKind {
     /// A WRITE and its completion.
     Write,
-    /// A WRITE with immediate, which the peer answers with one of its own (ping-pong).
+    /// A WRITE with immediate data, which the peer process echoes with the same kind of WRITE
+    /// (ping-pong).
     WriteWithImmediate,
     /// A READ and its completion.
     Read,
@@ -44,7 +45,8 @@ impl OperationKind {
         }
     }
 
-    /// Number of sequential operations in one latency sample: two for a ping-pong.
+    /// Returns the number of consecutive operations that one latency sample covers. A ping-pong
+    /// counts as two, one in each direction.
     pub(super) fn operations_per_sample(self) -> u64 {
         match self {
             Self::WriteWithImmediate | Self::Send => 2,

@@ -1,5 +1,5 @@
 //! Measures batched requests (`get_many` and `put_many`) over tenfour's native RDMA protocol.
-//! Compares the servers' CPU time per object with that of unbatched requests over the same
+//! Compares their server CPU time per object with that of single-object requests over the same
 //! protocol.
 
 use super::{BenchContext, RdmaArguments, Row};
@@ -12,14 +12,14 @@ use tenfour_report::units::ByteSize;
 
 const BATCHED_OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
 const BATCHES_IN_FLIGHT: usize = 2;
-/// The goals in `CPU_RATIO_GOALS` apply only to this `(batch size, concurrency of the unbatched
-/// GETs)`.
+/// The goals in `CPU_RATIO_GOALS` are checked only with this batch size and this concurrency of the
+/// single-object GETs.
 const GOAL_BATCH_SIZE_AND_CONCURRENCY: (u16, usize) = (256, 16);
-/// Performance goals for batched GETs: `(object size, highest acceptable ratio of batched to
-/// unbatched server CPU time per object)`.
+/// Performance goals for batched GETs, as pairs of an object size in bytes and a maximum ratio. The
+/// ratio is the server CPU time per object in a batch, divided by that of a single-object GET.
 const CPU_RATIO_GOALS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
 
-/// Returns the registered memory that all batches in flight need.
+/// Returns the size of the buffers that all batches in flight need together.
 pub(super) fn batch_buffer_bytes(arguments: &RdmaArguments) -> usize {
     let sizes = arguments
         .sizes
@@ -29,8 +29,8 @@ pub(super) fn batch_buffer_bytes(arguments: &RdmaArguments) -> usize {
     BATCHES_IN_FLIGHT * usize::from(arguments.batch) * max_object_bytes
 }
 
-/// Measures `operations` in batches. In the returned rows, one operation is a whole batch. Batched
-/// GETs read `objects`, the same set as the unbatched GETs.
+/// Measures `operations` in batches. The returned rows count a whole batch as one operation.
+/// Batched GETs read `objects`, as the single-object GETs do.
 pub(super) async fn measure(
     bench: &BenchContext<'_>,
     operations: &[Operation],
@@ -63,8 +63,8 @@ pub(super) async fn measure(
     Ok(rows)
 }
 
-/// A batched measurement beside its unbatched ("single") counterpart. All rates and CPU times are
-/// per object.
+/// Compares batched requests with single-object requests (the `single_` fields). All rates and CPU
+/// times are per object.
 #[derive(Serialize)]
 pub(super) struct BatchComparison {
     operation: &'static str,
@@ -80,7 +80,7 @@ pub(super) struct BatchComparison {
     server_cpu_us_by_role: BTreeMap<String, f64>,
     single_concurrency: usize,
     single_server_cpu_us: f64,
-    /// Batched divided by unbatched server CPU time; `None` if the servers' CPU time is not
+    /// `server_cpu_us` divided by `single_server_cpu_us`. `None` if the servers' CPU time is not
     /// measured.
     ratio: Option<f64>,
     aim: Option<f64>,

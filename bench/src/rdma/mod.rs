@@ -1,10 +1,10 @@
-//! `tenfour bench rdma`: compares GET and PUT over tenfour's native protocol (S3 over RDMA) with
-//! HTTP, on every transport that a gateway serves.
+//! `tenfour bench rdma`: compares GETs and PUTs over HTTP with those over tenfour's native protocol
+//! (S3 over RDMA). The native protocol is measured on every transport that the gateway serves.
 //!
 //! All transports store and read the same objects, so each transport also reads objects that the
 //! others stored. The transports take turns in short time slices, so that background load affects
-//! them equally. Compare the transports within one run; absolute results of different runs are not
-//! comparable.
+//! them equally. A round gives each transport one slice. Compare transports only within one run,
+//! because the background load differs between runs.
 //!
 //! Every transport does the same work. An object's data is in memory before a PUT is timed, and a
 //! GET ends when the data is in memory and fully verified. Servers and clients are event-driven;
@@ -57,21 +57,23 @@ pub struct RdmaArguments {
     /// Duration of the PUT and of the GET measurement for each transport, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 6)]
     seconds: u64,
-    /// Number of time slices that --seconds is split into, each at least half a second. The
-    /// transports take turns, one slice at a time.
+    /// Number of time slices that --seconds is split into. The transports take turns, one slice at
+    /// a time. A slice must last at least half a second.
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Measure only GETs, on a data set of this total size. The data set is first stored, and then
     /// read twice to fill the gateway's cache.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
-    /// Measure random range reads of a single object of this size, such as 256MiB, through an SDK
-    /// object handle. Covers both requests to the gateway and one-sided reads, and compares them
-    /// with HTTP and memcpy. --sizes then sets the range lengths.
+    /// Measure random range reads of one object of this size, such as 256MiB, through an SDK object
+    /// handle. --sizes then sets the range lengths. The handle is measured both with requests to
+    /// the gateway and with one-sided reads of the gateway's memory. Both are compared with HTTP
+    /// and memcpy.
     #[arg(long, value_name = "SIZE", conflicts_with = "set")]
     open: Option<ByteSize>,
-    /// Objects per batch. Sizes of up to 256KiB are also measured in batches, and compared with
-    /// unbatched requests at the highest --concurrency. 0 disables the batch measurements.
+    /// Number of objects per batch; 0 disables the batch measurements. Objects of up to 256KiB are
+    /// also measured in batches, and compared with single-object requests at the highest
+    /// --concurrency.
     #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u16).range(..=1024))]
     batch: u16,
     /// Also write the results to this file as JSON.
@@ -85,7 +87,7 @@ impl RdmaArguments {
     }
 }
 
-/// One row of the results table.
+/// The result of one workload on one transport. It becomes one row of the results table.
 struct Row {
     transport: String,
     operation: Operation,
@@ -184,8 +186,9 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     }
 }
 
-/// Connects over HTTP and over RDMA. Transports named by `--fabric` must be reachable. Without that
-/// option, unreachable transports are skipped.
+/// Connects over HTTP and to each RDMA endpoint. Fails if a transport named by `--fabric` is
+/// unreachable. Without that option, skips unreachable endpoints, and fails only if no RDMA
+/// endpoint is left.
 async fn connect_transports(
     arguments: &RdmaArguments,
     gateway: &BenchGateway,
@@ -240,8 +243,8 @@ struct BenchContext<'a> {
 }
 
 impl BenchContext<'_> {
-    /// Stores the objects over HTTP, and reads each twice, because the gateway's cache admits data
-    /// on its second read.
+    /// Stores the objects over HTTP, and loads them into the gateway's cache. Each object is read
+    /// twice, because the cache admits data only on its second read.
     async fn prepare_data_set(&self, objects: &ObjectSet, concurrency: usize) -> Result<()> {
         let transport = self
             .transports
@@ -327,8 +330,9 @@ impl BenchContext<'_> {
     }
 }
 
-/// Returns the order of the transports in a round. Every odd round reverses the order of the round
-/// before it, so that no transport always runs first or always has the same predecessor.
+/// Returns the transports' indexes in the order in which they run in a round. The order rotates
+/// every two rounds, and is reversed in odd rounds. Thus no transport always runs first, or always
+/// follows the same one.
 fn round_order(round_index: usize, transport_count: usize) -> Vec<usize> {
     let order = (0..transport_count).map(|position| (round_index / 2 + position) % transport_count);
     if round_index.is_multiple_of(2) {
@@ -369,7 +373,8 @@ impl Row {
         self.us_per_op(self.measurement.client_cpu_seconds)
     }
 
-    /// Percentage of the bytes served from the gateways' cache.
+    /// Percentage of the bytes that were served from the gateways' cache. `None` for PUTs, or if
+    /// the gateways' counters are unavailable.
     fn cache_hit_percent(&self) -> Option<f64> {
         let hit_bytes = *self
             .counter_increases

@@ -1,8 +1,8 @@
-//! `tenfour bench rdma --open`: reads random ranges of one object through an SDK `ObjectHandle`,
-//! and compares that with a `memcpy` of the same ranges and with cached GETs over HTTP.
+//! `tenfour bench rdma --open`: reads random ranges of one object through an SDK `ObjectHandle`.
+//! Compares that with a `memcpy` of the same ranges, and with cached GETs over HTTP.
 //!
-//! Offsets are not aligned. Before timing starts, some reads are checked against the stored
-//! pattern. The timed reads are checked only by the SDK's own validation.
+//! The ranges start at unaligned offsets. Before timing starts, some reads are compared with the
+//! content that was stored. The timed reads are checked only by the SDK's own validation.
 
 use crate::gateway::BenchGateway;
 use crate::processes::{GATEWAY_ROLE, SERVER_ROLE};
@@ -24,8 +24,8 @@ use tenfour_report::units::ByteSize;
 
 const OBJECT_KEY: &str = "bench/rdma/open";
 const VERIFIED_READS_PER_METHOD: usize = 64;
-/// Only one in this many memory copies is timed, because reading the clock costs a tenth as much as
-/// a small copy.
+/// For reads from local memory, only one in this many is timed. Reading the clock every time would
+/// add about 10% to the cost of a small read.
 const COPIES_PER_SAMPLE: u64 = 16;
 
 pub(super) struct OpenArguments<'a> {

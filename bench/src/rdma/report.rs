@@ -123,15 +123,16 @@ fn print_ratios_to_http(rows: &[Row], processes: &MeasuredProcesses) {
     );
 }
 
-/// Breakdown of an operation's latency, from the gateway's stage counters. Available only for
-/// single-stripe objects, because the stages of different stripes overlap in time.
+/// Breakdown of an operation's latency, from the gateway's timers for each stage of a request. It
+/// is available only for objects that fit in one erasure-coded stripe, because the stages of
+/// different stripes overlap in time.
 struct LatencyBreakdown {
     /// Mean latency seen by the client.
     mean_us: f64,
     /// Time to read (GET) or commit (PUT) the object's metadata.
     metadata_us: f64,
-    /// Time from the gateway's request to the nodes until the data is verified (GET) or the shards
-    /// are durable (PUT).
+    /// Time spent waiting for the storage nodes. For a GET, it ends when the data is verified. For
+    /// a PUT, it ends when the shards are durable.
     nodes_us: f64,
     /// For a PUT, the time to copy the data into the stripe and compute checksums and parity.
     /// `None` for a GET, because the gateway does not time its copy.
@@ -159,7 +160,8 @@ impl LatencyBreakdown {
         let wall_us = |name: &str| sum_us(&[name], |stage| stage.wall_seconds);
         let mean_us = row.measurement.latency_ns.mean() / 1e3;
         let (metadata_us, nodes_us, copy_us) = match row.operation {
-            // For the copy, use busy time, which excludes waiting for the client's data.
+            // For `copy_us`, use the stages' busy time. Their wall-clock time would include waiting
+            // for the client's data.
             Operation::Put => {
                 let copy_us = sum_us(&["receive", "encode"], |stage| stage.busy_seconds);
                 (wall_us("commit"), wall_us("fanout"), Some(copy_us))

@@ -1,9 +1,12 @@
-//! Estimates the time to rebuild a lost disk in clusters too large to test. The real placement code
-//! decides where shards move and which disks are read; per-byte costs are measured or given as
-//! options.
+//! Estimates the time to rebuild a lost disk in clusters too large to test. The production
+//! placement code decides where shards move and which disks are read. The costs per byte are
+//! measured, or given as options.
 //!
-//! The model assumes that disks, links and cores are otherwise idle, and that the slowest resource
-//! determines the time.
+//! A placement group is a list of slots, one for each shard of a stripe. Each slot is assigned to a
+//! disk. When a disk is lost, its slots move to other disks.
+//!
+//! The model assumes that disks, network links and cores are otherwise idle, and that the slowest
+//! resource determines the time.
 
 use anyhow::Result;
 use clap::{Args as _, Command, FromArgMatches as _};
@@ -45,8 +48,8 @@ pub(crate) struct ModelArguments {
     /// Read throughput of a disk for scattered shards, in bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "80MiB")]
     disk_reads: ByteSize,
-    /// Rate at which a disk stores shards, in bytes per second. Use half its write throughput,
-    /// because a node zeroes disk space before it writes shards there.
+    /// Rate at which a disk stores shards, in bytes per second. Use half the disk's write
+    /// throughput, because a node first zeroes the space and then writes the shards.
     #[arg(long = "disk-stores", value_name = "SIZE", default_value = "90MiB")]
     disk_write_rate: ByteSize,
     /// Network bandwidth of a node in each direction, in bytes per second.
@@ -60,7 +63,8 @@ pub(crate) struct ModelArguments {
     pub(super) cpu: f64,
 }
 
-/// Load on the busiest disk and on the busiest network link, as fractions of the lost data.
+/// Bytes that the busiest disk and the busiest network link transfer during a rebuild, as fractions
+/// of the data on the lost disk.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct PeakLoad {
     disk_read_fraction: f64,
@@ -157,9 +161,9 @@ fn simulate_disk_loss(
             *inbound_share_by_node.entry(destination_node).or_default() += data_share_per_slot;
         }
         // Each node with a surviving shard (a helper) reconstructs an equal share of the lost
-        // shards. For each lost shard, the helper reads one input shard locally, receives the other
-        // nine, and sends out the result. On average, it also sends nine input shards to other
-        // helpers, so it sends ten shards in all.
+        // shards. For each one, the helper reads one input shard locally, receives nine from other
+        // helpers, and sends the result. On average it also sends nine input shards to other
+        // helpers. So it receives nine shards and sends ten.
         let source_disks = surviving_disks(slot_move.group_id);
         let helper_share = data_share_per_slot / source_disks.len().max(1) as f64;
         for node in source_disks
@@ -291,8 +295,8 @@ mod tests {
     #[test]
     fn fourteen_node_rebuild_takes_under_12_hours() {
         let peak_load = simulate_disk_loss(14, 12, None);
-        // All data moves to the eleven other disks of the same node. The thirteen other nodes
-        // reconstruct it.
+        // With 14 nodes, the lost shards can move only to the eleven other disks of the same node.
+        // The thirteen other nodes reconstruct them.
         assert!(
             (1.0 / 11.0..1.2 / 11.0).contains(&peak_load.disk_write_fraction),
             "{peak_load:?}"

@@ -1,9 +1,13 @@
-//! Measures how costs grow with the number of disks: the commands of the Raft group that holds the
-//! cluster configuration (group 0), the cluster map, and the leader's heartbeat handling.
+//! Measures how the metadata service's costs grow with the number of disks. Covers the commands of
+//! the Raft group that holds the cluster configuration, the size of the cluster map, and heartbeat
+//! handling on the Raft leader.
 //!
-//! Nodes are simulated: they register, send heartbeats and lose disks through the same commands and
-//! messages as real nodes. Each node has a single disk. For a given number of disks, that is the
-//! worst case for the map and for the leader.
+//! The cluster map lists the nodes, disks and placement groups. A placement group has one slot for
+//! each shard of a stripe, and assigns each slot to a disk.
+//!
+//! Nodes are simulated. They register, send heartbeats and lose disks through the same commands and
+//! messages as real nodes. Each node has a single disk. That maximizes the number of nodes, which
+//! is the worst case for the map and for the leader.
 
 use super::growth::{GrowthLimit, Measurement};
 use super::{ScaleRun, median_seconds};
@@ -28,17 +32,18 @@ const NOISE_FLOOR_MS: f64 = 0.01;
 const COMMAND_REPEATS: usize = 9;
 /// Number of timed failure detector passes.
 const DETECTOR_REPEATS: usize = 21;
-/// Number of nodes that stop sending heartbeats. It equals the number of failures that a placement
-/// group tolerates.
+/// Number of nodes that stop sending heartbeats (silent nodes). It equals the number of failures
+/// that a placement group tolerates.
 ///
-/// Before marking nodes out, the leader checks that every placement group keeps enough shards. With
-/// this many silent nodes, no group fails the check, so the leader has to visit them all.
+/// Before it gives up on silent nodes, the leader checks that every placement group would keep
+/// enough shards. No group fails that check with this many silent nodes, so the leader has to visit
+/// every group.
 const SILENT_NODE_COUNT: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// Simulated leader uptimes at three points:
+/// Simulated time since the leader was elected, at three points of the benchmark:
 ///
 /// 1. All nodes have sent a heartbeat.
-/// 2. The silent nodes are due to be marked down (unreachable).
-/// 3. The silent nodes are due to be marked out (their data is rebuilt elsewhere).
+/// 2. The silent nodes are due to be marked down, which means unreachable.
+/// 3. The silent nodes are due to be marked out, which starts rebuilding their data elsewhere.
 const UPTIME_ALL_REPORTED: Duration = Duration::from_secs(1);
 const UPTIME_MARKED_DOWN: Duration = Duration::from_secs(60);
 const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);
@@ -266,7 +271,7 @@ fn measure_disk_loss(
     ])
 }
 
-/// Measures the balancer's computation for one step after a node is added.
+/// Adds a node, and measures how long the balancer takes to choose the next slots to move to it.
 fn measure_node_addition(cluster_group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
     cluster_group.apply(&[
         register_node_command(disk_count),

@@ -1,4 +1,5 @@
-//! Checks how measurements grow with each tenfold increase in size, and prints the results.
+//! Checks how fast each measurement grows with the size of the system, such as its number of
+//! objects or disks. Also formats the results.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -7,16 +8,15 @@ use tenfour_daemon::table;
 /// Number of sizes measured. Each is ten times the previous one.
 pub(super) const SIZE_COUNT: usize = 3;
 
-/// Allowed growth of a measurement for each tenfold increase in size. The exception is `Flat`,
-/// which limits the growth over the whole range of sizes.
+/// How much a measurement may grow when the size increases tenfold. `Flat` instead limits the
+/// growth from the smallest size to the largest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum GrowthLimit {
-    /// For a count that must stay constant. The 10% allowance covers variable-length integers that
-    /// need an extra byte.
+    /// For a count that must stay constant. It may still grow by 10%, because larger numbers need
+    /// more bytes in a variable-length encoding.
     Fixed,
-    /// For the time or memory of an operation whose work is constant. Small data sets are faster,
-    /// since they fit in caches and have fewer LSM levels. Growth by a factor of up to 3 (about the
-    /// square root of ten) therefore counts as constant.
+    /// For the time or memory of an operation whose work is constant. It may still grow by a factor
+    /// of 3, because small data sets fit in caches and have fewer LSM levels.
     Constant,
     /// For a count that may grow linearly.
     Counted,
@@ -29,7 +29,6 @@ pub(super) enum GrowthLimit {
 }
 
 impl GrowthLimit {
-    /// Maximum allowed growth factor.
     fn max_growth_factor(self) -> f64 {
         match self {
             Self::Fixed => 1.1,
@@ -70,9 +69,9 @@ impl Measurement {
         }
     }
 
-    /// Sets a noise floor: the growth check rounds smaller values up to it. A time of a few
-    /// microseconds shows only that a small cluster fits in the CPU caches, not how much work was
-    /// done.
+    /// Sets a noise floor. The growth check treats a smaller value as equal to the floor. This
+    /// keeps a tiny time, measured while all data fits in the CPU caches, from making the next size
+    /// look like excessive growth.
     pub(super) fn with_noise_floor(self, noise_floor: f64) -> Self {
         Self {
             floor: noise_floor,
@@ -91,7 +90,8 @@ struct Row {
 }
 
 impl Row {
-    /// An exponent of 0 means constant, and 1 means linear.
+    /// Returns `n` such that the value grows as the size to the power of `n`: 0 for constant, 1 for
+    /// linear.
     fn growth_exponent(&self) -> f64 {
         let [first_value, .., last_value] = self.values;
         if first_value <= 0.0 || last_value <= 0.0 {
@@ -102,7 +102,7 @@ impl Row {
         (last_value / first_value).log10() / (SIZE_COUNT - 1) as f64
     }
 
-    /// Whether growth stays within the limit at every step.
+    /// Whether the growth between the sizes stays within `growth_limit`.
     fn is_within_limit(&self) -> bool {
         if self.growth_limit == GrowthLimit::Flat {
             return self
@@ -130,7 +130,8 @@ pub(super) struct ScalingTable {
 }
 
 impl ScalingTable {
-    /// `measurements` must be in the same order at each size.
+    /// `measurements` holds one list for each size. Every list must have the same labels in the
+    /// same order.
     pub(super) fn new(
         dimension: &'static str,
         sizes: [u64; SIZE_COUNT],

@@ -1,12 +1,15 @@
 //! `tenfour bench scale`: measures on one machine how costs grow with the size of a cluster.
 //!
-//! Everything is measured at three sizes, each ten times the previous one. For a metadata group,
-//! the size is the number of objects. For the cluster configuration group (group 0), it is the
-//! number of disks, or of users and buckets. For the rebuild model, it is the number of nodes.
+//! Everything is measured at three sizes, each ten times the previous one. What the size counts
+//! depends on the component:
 //!
-//! The tables, state machines, placement and failure detector under test are the production code,
-//! and do the same disk I/O as in a real cluster. Objects and nodes are synthetic. If a measurement
-//! grows faster than allowed, it is flagged in the results and the command fails.
+//! - for a Raft group that holds object metadata (a metadata group), objects;
+//! - for the Raft group that holds the cluster configuration, either disks, or users and buckets;
+//! - for the model that estimates disk rebuild times, nodes.
+//!
+//! Objects and nodes are synthetic. But the tables, state machines, placement and failure detector
+//! are the production code, and do the same disk I/O as in a real cluster. If a measurement grows
+//! faster than allowed, it is flagged in the results and the command fails.
 
 mod cluster;
 mod growth;
@@ -36,19 +39,19 @@ const SPINNER_TEMPLATE: &str = "{spinner} {msg}, {elapsed} elapsed";
 /// Options of `tenfour bench scale`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ScaleArguments {
-    /// Objects in a metadata group at the largest of the three sizes.
+    /// Number of objects in a metadata group at the largest of the three sizes.
     #[arg(long, value_name = "COUNT", default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1_000_000..=4_000_000_000))]
     objects: u64,
-    /// Disks in the cluster at the largest size, one per node.
+    /// Number of disks in the cluster at the largest size. Each node has one disk.
     #[arg(long, value_name = "COUNT", default_value_t = 2400, value_parser = clap::value_parser!(u32).range(1400..=100_000))]
     disks: u32,
-    /// Users at the largest size. Each owns two buckets.
+    /// Number of users at the largest size. Each user owns two buckets.
     #[arg(long, value_name = "COUNT", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1000..=150_000))]
     users: u64,
     /// Measure only how costs grow with users and buckets.
     #[arg(long, conflicts_with_all = ["objects", "disks"])]
     only_users: bool,
-    /// Parent directory for temporary data; put it on the disk to be measured.
+    /// Parent directory for temporary data. Choose one on the disk that you want to measure.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Also write the results to this file as JSON.

@@ -1,7 +1,8 @@
-//! Fills a metadata group with synthetic objects, using the same commands as gateways.
+//! Fills a metadata group (a Raft group that holds object metadata) with synthetic objects. It uses
+//! the same commands as gateways do.
 //!
-//! Keys are spread evenly over all prefixes, however many objects have been stored, as if many
-//! clients wrote to one bucket. Ten objects share a stripe.
+//! At any object count, the keys are spread evenly over all prefixes, as if many clients wrote to
+//! one bucket. Ten objects share each erasure-coded stripe.
 
 use super::ScaleRun;
 use super::growth::{GrowthLimit, Measurement, format_with_separators};
@@ -25,12 +26,12 @@ pub(super) const PLACEMENT_GROUP_COUNT: u64 = 64;
 pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
 const GATEWAY_LEASE_ID: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
-/// Each object's key encodes a position on a ring of size 2³². This is the distance between the
-/// positions of consecutive objects. It is an odd number close to 2³² divided by the golden ratio,
-/// which keeps any number of keys distinct and evenly spread.
+/// Each object's key encodes a position on a ring of size 2³². This constant is the distance
+/// between the positions of consecutive objects. It is odd, so the positions are distinct. It is
+/// close to 2³² divided by the golden ratio, so they are evenly spread.
 const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
-/// Number of commands applied together. After each batch, the metadata group discards the replies
-/// that it kept to deduplicate retries.
+/// Number of PUT commands applied together. The metadata group stores each command's reply to
+/// deduplicate retries, and discards those replies after each batch.
 const BATCH_SIZE: u64 = 4096;
 /// Disk space per object, including headroom for compaction.
 const ESTIMATED_DISK_BYTES_PER_OBJECT: u64 = 250;
@@ -43,7 +44,7 @@ const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// interval.
 const IDLE_CPU_SECONDS: f64 = 0.1;
 
-/// Returns a key's position on the ring.
+/// Returns the position of an object's key on the ring.
 fn key_position(object_number: u64) -> u32 {
     (object_number as u32).wrapping_mul(GOLDEN_RATIO_STEP)
 }
@@ -83,8 +84,8 @@ fn free_bytes(dir: &Path) -> Result<u64> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Stores objects `start..end` and measures their cost, then measures reads over all stored
-/// objects.
+/// Stores the objects numbered from `first_number` up to but excluding `end_number`, and measures
+/// the cost of storing them. Then measures reads over all objects stored so far.
 pub(super) fn measure(
     run: &ScaleRun<'_>,
     dir: &Path,
@@ -135,7 +136,9 @@ pub(super) fn measure(
     Ok(measurements)
 }
 
-/// Commands that initialise a new group.
+/// Returns the commands that initialise a new metadata group. The `Fence` commands are numbered
+/// configuration changes. They assign all keys to this group, and grant the simulated gateway the
+/// lease under which it sends commands.
 fn initial_commands() -> Vec<Envelope<IndexCommand>> {
     let key_slot_owners = Fence::KeySlotOwners(vec![OBJECT_GROUP_ID; usize::from(KEY_SLOTS)]);
     let limit = u32::MAX;
@@ -167,9 +170,9 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
     }
 }
 
-/// Stores objects `start..end`. Then reports that these commands will not be retried (advances the
-/// watermark), as a gateway does, so that the group discards their stored replies. Returns the time
-/// spent applying the commands.
+/// Stores the objects numbered `start..end`, and returns the time spent applying the commands. Like
+/// a gateway, it then reports that these commands will not be retried (`AdvanceWatermark`), so that
+/// the group discards their stored replies.
 pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Result<Duration> {
     let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
@@ -284,8 +287,8 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Measures reads in a child process, so that caches start cold and memory use matches that of a
-/// replica with `object_count` objects.
+/// Measures reads in a child process. That way the caches start cold, and the process uses only as
+/// much memory as a metadata replica with `object_count` objects would.
 fn measure_reads_in_child(
     run: &ScaleRun<'_>,
     dir: &Path,

@@ -1,8 +1,8 @@
-//! Measures the queries that a metadata group serves for clients, repair, lifecycle scans and
-//! backups.
+//! Measures the queries that a metadata group serves for S3 requests, repair, lifecycle scans and
+//! backups. A metadata group is a Raft group that holds object metadata.
 //!
-//! The queries are the same ones that gateways and nodes send. The benchmark also counts the rows
-//! that the state machine visits. That count distinguishes a seek from a scan, regardless of the
+//! The queries are the same ones that gateways and nodes send. The benchmark also counts the table
+//! rows that each query reads. That count distinguishes a seek from a scan, regardless of the
 //! machine's speed.
 
 use super::growth::{GrowthLimit, Measurement, format_with_separators};
@@ -17,26 +17,26 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
 use tenfour_types::PlacementGroupId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
-/// Number of timed repetitions of opening the tables.
+/// Number of times that the group's tables are opened. The median time is reported.
 const OPEN_REPEATS: usize = 3;
-/// Number of objects that are looked up, once each. Small enough that few of them have adjacent
-/// keys, even in the smallest data set.
+/// Number of objects that are looked up, once each. It is low enough that few of their keys are
+/// adjacent, even in the smallest data set.
 const LOOKUP_COUNT: u64 = 500;
-/// Number of pages read per kind of listing.
+/// Number of pages read for each kind of listing.
 const PAGES_PER_LISTING: u32 = 25;
 /// The listing of the "last" page starts this many keys before the end of the bucket. That is
 /// slightly more than a page, so that the page is always full.
 const LAST_PAGE_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
-/// Table rows read for each stripe found: the stripe's own row, and its entry in the stripe index,
-/// which lists stripes by placement group.
+/// Number of table rows read for each stripe found. One is the stripe's own row. The other is its
+/// entry in the stripe index, which lists stripes by placement group.
 const ROWS_PER_STRIPE: u64 = 2;
-/// Allowance for other rows read per page, such as the row that says whether the stripe index is
-/// complete and the row that ends the scan.
+/// Number of additional rows that each page may read. Examples are the row that says whether the
+/// stripe index is complete, and the row that ends the scan.
 const EXTRA_ROWS_PER_PAGE: u64 = 4;
-/// Noise floor for the time per stripe: the growth check rounds smaller times up to it. It is the
-/// minimum time to read a row from disk. Without the floor, a small metadata group whose stripe
-/// rows are still in memory would be ten times faster, and the difference would count as growth.
+/// The growth check treats a smaller time per stripe as equal to this one, which is the minimum
+/// time to read a row from disk. A small metadata group still has its stripe rows in memory, and is
+/// ten times faster. Without this floor, that difference would count as growth.
 const ROW_READ_FLOOR_US: f64 = 20.0;
 
 /// Options of the hidden command `bench scale-reader`, which `bench scale` runs as a child process.
@@ -229,8 +229,8 @@ fn measure_list_pages(
     Ok(totals)
 }
 
-/// Reads pages as a lifecycle scan does, from starting points spread across the key range. A scan
-/// visits each version once, so the cost per version is reported.
+/// Lists object versions as a lifecycle scan does, from starting points spread across the key
+/// range. Reports the cost per version, because a scan visits each version once.
 fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
     let (mut totals, mut version_count) = (QueryTotals::default(), 0);
     for page_index in 0..PAGES_PER_LISTING {
@@ -260,8 +260,8 @@ fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
     ))
 }
 
-/// Reads the stripes of one placement group, as repair does. The stripe count grows tenfold with
-/// each size, so the cost per stripe is reported.
+/// Lists the stripes of one placement group, as repair does. Reports the cost per stripe, because
+/// the number of stripes grows with the number of objects.
 fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measurement; 3]> {
     let (mut totals, mut cursor, mut stripe_count) = (QueryTotals::default(), None, 0);
     loop {

@@ -1,5 +1,5 @@
-//! Measures the cost of a policy change, of authorizing a request, of starting a gateway, and of a
-//! backup and restore, as the number of users and buckets grows.
+//! Measures how these costs grow with the number of users and buckets: changing a policy,
+//! authorizing a request, starting a gateway, and backing up and restoring the metadata.
 //!
 //! A real metadata replica runs in this process, together with a gateway's metadata client and
 //! caches. Each reported time is the combined CPU time of the replica and the client.
@@ -303,7 +303,8 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
     Ok(object_group.checkpoint()?)
 }
 
-/// Returns whether the user may GET from its first bucket, using the same check as a gateway.
+/// Returns whether the user may GET an object from their first bucket. Uses the same check as a
+/// gateway.
 fn may_read(config: &Config, user_number: u64) -> Result<bool> {
     let access_request = Requester::new(&credentials_for_user(user_number).access_key, SECRET_KEY)
         .access_request(bucket_name(user_number, 0)?, None);

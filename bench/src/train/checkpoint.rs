@@ -44,8 +44,8 @@ impl CheckpointLayout {
         })
     }
 
-    /// Saves a rank's state. At `deadline`, completes the upload with the parts sent so far.
-    /// Returns the number of parts saved.
+    /// Saves a rank's state, and returns the number of parts saved. If `deadline` passes, completes
+    /// the upload early, with the parts sent so far.
     pub(super) async fn save(
         &self,
         rank: u16,

@@ -1,8 +1,9 @@
-//! The data loader: workers that prefetch whole batches for a GPU, like PyTorch's `DataLoader`.
+//! The data loader of the training benchmark. Like PyTorch's `DataLoader`, it has workers that
+//! prefetch whole batches of images for a GPU.
 //!
 //! The GPU takes batches from the workers round-robin, so a slow worker delays the others. A timer
-//! simulates the GPU. Each batch takes the configured step time, and the GPU can accept the next
-//! batch while it computes the current one.
+//! simulates the GPU. Computing a batch takes the configured step time, and the GPU can accept the
+//! next batch meanwhile.
 
 use super::read::{ObjectCursor, read_image_batch};
 use super::set::{DataSet, Object};
@@ -35,7 +36,8 @@ pub(super) struct TrainingPlan {
 }
 
 impl TrainingPlan {
-    /// Assigns images to workers batch by batch, reshuffling for each epoch.
+    /// Returns the images that each worker reads over all epochs. Each epoch is shuffled, and the
+    /// workers take turns receiving one batch.
     pub(super) fn assign_shuffled_images(
         &self,
         data_set: &DataSet,
@@ -56,7 +58,8 @@ impl TrainingPlan {
         )
     }
 
-    /// Assigns the data set's shards (tar archives of images) to workers, in order.
+    /// Returns the shards (tar archives of images) that each worker reads over all epochs. The
+    /// shards are not shuffled, and the workers take turns receiving one.
     pub(super) fn assign_shards_in_order(
         &self,
         data_set: &DataSet,
@@ -205,8 +208,8 @@ impl BatchBuilder {
     }
 
     async fn send(&self, batch_size_result: Result<u64>) {
-        // Sending fails only if another worker has failed, which drops the receiver and also aborts
-        // this task.
+        // The receiver is dropped only after a worker has failed. This task is then aborted too, so
+        // a send error can be ignored.
         let _ = self.batch_size_sender.send(batch_size_result).await;
     }
 }

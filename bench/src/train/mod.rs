@@ -1,18 +1,19 @@
 //! `tenfour bench train`: simulates ML training workloads against any S3 endpoint, and over RDMA.
 //!
 //! There are four kinds of workload:
+//!
 //! - an epoch (one pass over all images) in shuffled order, with each image stored as a small
 //!   object;
-//! - an epoch over the same images in tar archives;
+//! - an epoch over the same images, stored in tar archives;
 //! - a checkpoint that several ranks (training processes) save and read back;
 //! - several tenants that do all of the above concurrently.
 //!
-//! The shuffled epoch sends one GET per image. Over RDMA, it runs a second time with one `get_many`
-//! call per batch.
+//! The shuffled epoch sends one GET per image. Over RDMA, the epoch is then repeated with one
+//! `get_many` call for each batch of images.
 //!
 //! As in ML tools, the tar archives are called shards. They are unrelated to erasure-coded shards.
 //!
-//! Every byte read is verified. Requests are not retried: a failure ends the run, as it would end a
+//! Every byte read is verified. Requests are not retried. A failure ends the run, as it would end a
 //! training job.
 
 mod checkpoint;
@@ -44,7 +45,7 @@ use tenfour_rdma::Endpoint;
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::WireEncryption;
 
-/// S3's minimum size for all parts except the last.
+/// S3's minimum size for every part of a multipart upload except the last.
 const PART_SIZE_MIN: ByteSize = ByteSize::mib(5);
 /// Maximum average image size. Each worker holds one image in memory.
 const IMAGE_SIZE_MAX: ByteSize = ByteSize::mib(64);
@@ -62,7 +63,8 @@ pub struct TrainArguments {
     /// Average image size. Individual sizes range from 50% to 150% of this value.
     #[arg(long, value_name = "SIZE", default_value = "100KiB")]
     image_size: ByteSize,
-    /// Approximate size of the tar shards that hold the same images.
+    /// Approximate size of each tar archive (shard). The images are stored a second time in these
+    /// archives.
     #[arg(long, value_name = "SIZE", default_value = "96MiB")]
     shard_size: ByteSize,
     /// Seed for the images' sizes and contents.
@@ -88,7 +90,8 @@ pub struct TrainArguments {
     /// Checkpoint size per rank.
     #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     checkpoint: ByteSize,
-    /// Checkpoint part size, at least 5MiB. The checkpoint is read back in ranges of the same size.
+    /// Part size of the checkpoint's multipart uploads, at least 5MiB. The checkpoint is read back
+    /// in ranges of the same size.
     #[arg(long, value_name = "SIZE", default_value = "16MiB")]
     part: ByteSize,
     /// Number of concurrent tenants; 0 skips the tenant workload. Each tenant has four workers: two
@@ -245,8 +248,8 @@ struct WorkloadRunner<'a> {
 }
 
 impl WorkloadRunner<'_> {
-    /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, uses
-    /// HTTP and the first reachable RDMA endpoint, as a client would.
+    /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, connects
+    /// over HTTP and to only the first reachable RDMA endpoint, as an ordinary client would.
     async fn connect_routes(&self) -> Result<Vec<(Route, Transport)>> {
         let worker_count = usize::from(self.arguments.workers.max(self.arguments.ranks));
         let mut routes = vec![(None, self.connect(&None, worker_count).await?)];

@@ -1,5 +1,6 @@
-//! Reads and verifies objects of the data set. An image is read with one GET. A tar shard is read
-//! with sequential range requests, which is how ML libraries read large objects.
+//! Reads and verifies objects of the training data set. An image is read with one GET. A tar
+//! archive of images (a shard) is read with sequential range requests, which is how ML libraries
+//! read large objects.
 
 use super::set::{DataSet, Object};
 use super::shard::ShardVerifier;
@@ -29,7 +30,7 @@ pub(super) async fn read_image_batch(
     stats.record_request(started_at.elapsed(), bytes)
 }
 
-/// The read position in an object of the data set.
+/// Reads one object of the data set from start to end, one GET at a time.
 pub(super) struct ObjectCursor<'a> {
     data_set: &'a DataSet,
     object: Object,
@@ -55,8 +56,8 @@ impl<'a> ObjectCursor<'a> {
         }
     }
 
-    /// Sends the next GET. Returns the number of images that its response completes, or `None` at
-    /// the end of the object.
+    /// Sends the next GET, and verifies the response. Returns the number of images that end in this
+    /// response, or `None` if the whole object has been read.
     pub(super) async fn next(
         &mut self,
         worker: &mut Worker,

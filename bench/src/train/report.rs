@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_daemon::table;
 
-/// One row of the results table.
+/// The result of one workload on one transport. It becomes one row of the results table.
 pub(super) struct Row {
     pub(super) workload: Workload,
     pub(super) transport: String,

@@ -15,13 +15,13 @@ pub(super) enum Object {
     TarShard(usize),
 }
 
-/// The data set. Each object key encodes every parameter that determines the object's content, so
-/// objects from earlier runs can be reused.
+/// Describes the images and tar shards, and generates their contents. Each object's key encodes
+/// every parameter that determines its content, so objects from earlier runs can be reused.
 pub(super) struct DataSet {
     seed: u64,
     prefix: String,
     image_sizes: Vec<u64>,
-    /// The range of image numbers in each tar shard (a tar archive of images).
+    /// The range of image numbers in each tar shard.
     shard_image_ranges: Vec<Range<usize>>,
 }
 
@@ -51,7 +51,6 @@ impl DataSet {
         }
     }
 
-    /// Prefix of all keys.
     pub(super) fn prefix(&self) -> &str {
         &self.prefix
     }

@@ -1,5 +1,5 @@
-//! Tar archives of images, called shards as in ML tools. They are built in memory, and verified
-//! incrementally as they are received.
+//! Builds and verifies tar archives of images, which ML tools call shards. An archive is built in
+//! memory, and verified incrementally as it is received.
 
 use anyhow::{Result, ensure};
 use std::collections::VecDeque;
@@ -50,7 +50,7 @@ pub(super) fn build_shard(members: &[TarMember]) -> Result<Vec<u8>> {
 pub(super) struct ShardVerifier {
     /// Members that have not been received completely.
     remaining_members: VecDeque<TarMember>,
-    /// Number of bytes of the first entry in `sample_members` that have been received.
+    /// Number of bytes received of the first entry in `remaining_members`.
     offset_in_member: u64,
 }
 

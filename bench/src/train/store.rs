@@ -1,4 +1,4 @@
-//! Uploads the data set over HTTP, reusing objects from earlier runs.
+//! Uploads the training data set over HTTP, reusing objects from earlier runs.
 
 use super::set::{DataSet, Object};
 use super::shard::build_shard;
@@ -10,7 +10,8 @@ use std::collections::HashMap;
 use tenfour_client::{Body, S3};
 
 const IMAGE_CONCURRENCY: usize = 16;
-/// Lower than `IMAGE_CONCURRENCY`, because each tar shard is built entirely in memory.
+/// Lower than `IMAGE_CONCURRENCY`, because each tar archive of images (shard) is built entirely in
+/// memory.
 const SHARD_CONCURRENCY: usize = 2;
 
 /// Uploads the objects that are missing or have the wrong size. Returns how many it uploaded.

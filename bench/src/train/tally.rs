@@ -7,7 +7,6 @@ use std::time::Duration;
 /// Request statistics of one or more workers.
 #[derive(Clone)]
 pub(super) struct RequestStats {
-    /// Bytes transferred.
     pub(super) bytes: u64,
     latency_ns: Histogram<u64>,
 }

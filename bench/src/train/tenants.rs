@@ -1,6 +1,6 @@
-//! The multi-tenant workload. Each tenant has its own connections and checkpoints. All tenants run
-//! the same mix of jobs, so that their latencies can be compared. A shard here is a tar archive of
-//! images.
+//! The multi-tenant workload of `tenfour bench train`. Each tenant has its own connections and
+//! checkpoints. All tenants run the same mix of jobs, so that their latencies can be compared. A
+//! shard here is a tar archive of images.
 
 use super::checkpoint::CheckpointLayout;
 use super::read::ObjectCursor;
@@ -32,7 +32,7 @@ pub(super) const WORKERS_PER_TENANT: usize = WORKER_JOBS.len();
 
 pub(super) struct TenantStats {
     pub(super) image_requests: RequestStats,
-    /// Requests for shard ranges and checkpoint parts.
+    /// Covers the range reads of tar shards, and the uploads and reads of checkpoint parts.
     pub(super) other_requests: RequestStats,
 }
 

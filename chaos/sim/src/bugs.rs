@@ -1,6 +1,8 @@
 //! `tenfour-sim bugs`: checks that the simulation detects the deliberately planted bugs
 //! (`types/src/bugs.rs`). For each bug, the command enables the bug and tries successive seeds
 //! until a run violates the expected invariant. The same seed must then pass with the bug disabled.
+//!
+//! In the scenarios' options, a fault is written as `kind@machine:start_ms+duration_ms`.
 
 use crate::Arguments;
 use crate::kernel::host::{CpuList, disable_aslr};
@@ -13,15 +15,15 @@ use std::time::Instant;
 use tempfile::NamedTempFile;
 use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
 
-/// A bug, the simulator options that trigger it, and the violations that count as detecting it.
-/// Each violation is either [`CORRUPTION_LOG_MESSAGE`] or the id of an invariant in `docs/TESTING.md`, such
-/// as I2.
+/// A bug, the simulator options that trigger it, and the violations that count as detecting it. A
+/// violation is usually the id of an invariant in `docs/TESTING.md`, such as I2. It can also be
+/// [`CORRUPTION_LOG_MESSAGE`].
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
 /// Part of the message that a gateway logs when data was corrupted after it was read from disk.
-/// Digest checks keep such data from reaching clients, so only the log reveals the corruption.
 /// Simulated memory and network links never corrupt data, so in a simulation this message indicates
-/// a bug.
+/// a bug. Clients never see such corruption, because the gateway's digest checks catch it. Only the
+/// log reveals it.
 const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 
 const SCENARIOS: [BugScenario; 22] = [
@@ -56,7 +58,7 @@ const SCENARIOS: [BugScenario; 22] = [
          late@1:300+1700,late@2:300+1700,late@3:300+1700",
         &["I2"],
     ),
-    // Requested shards arrive after the reader has stopped waiting for them.
+    // Slow nodes send their shards after the gateway has stopped waiting for them.
     (
         Bug::BufferReuse,
         "--plain --load-s 1.5 --bytes-max 2MiB --clients 8 --faults \
@@ -80,8 +82,8 @@ const SCENARIOS: [BugScenario; 22] = [
         &["I5", "I7"],
     ),
     // While some nodes are down, their shards are written to substitute disks. Afterwards, the
-    // shards move back to their assigned disks. That move is so slow that it overlaps a garbage
-    // collection scan.
+    // shards move back to their assigned disks. The move is slowed down so that it overlaps a
+    // garbage collection scan.
     (
         Bug::VerifiedCopyNotPinned,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
@@ -124,8 +126,8 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
     ),
-    // A replica's Raft core tasks panic, but the replica keeps sending heartbeats. The other
-    // replicas therefore do not elect a new leader.
+    // The tasks that run a metadata replica's Raft logic panic, but the replica keeps sending
+    // heartbeats. The other replicas therefore do not elect a new leader.
     (
         Bug::DeadRaftCoreIgnored,
         "--plain --load-s 1 --bytes-max 10KiB --clients 1 --faults raft-panic@2:300+0",
@@ -143,8 +145,8 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
         &["I2", "I3"],
     ),
-    // Several object versions of the same size are loaded into gateway memory for one-sided RDMA
-    // reads, and all are read afterwards.
+    // A client asks the gateway to load several object versions of the same size into the gateway's
+    // memory. It then reads all of them with one-sided RDMA reads.
     (
         Bug::LoadedCopyReused,
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
@@ -156,8 +158,9 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
     ),
-    // Most stored bytes belong to objects that the client reads directly from the nodes, bypassing
-    // the gateway. The bit flips are therefore likely to hit those objects.
+    // In a direct read, the client fetches data from the storage nodes, bypassing the gateway. Most
+    // of the stored bytes belong to objects that are read this way, so the bit flips are likely to
+    // hit them.
     (
         Bug::DirectReadUnverified,
         "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
@@ -177,7 +180,7 @@ const SCENARIOS: [BugScenario; 22] = [
 /// Options of `tenfour-sim bugs`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct BugsArguments {
-    /// Maximum number of seeds to try for each bug; the command fails if none of them exposes the
+    /// Maximum number of seeds to try for each bug. The command fails if none of them exposes the
     /// bug.
     #[arg(long, value_name = "N", default_value_t = 100)]
     seeds: u64,

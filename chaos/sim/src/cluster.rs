@@ -1,6 +1,7 @@
-//! A cluster of the real servers on simulated machines. Each server starts from its configuration
-//! file, as it does under `tenfour meta`, `tenfour node` or `tenfour gateway`. A server that exits
-//! is restarted, as it would be under a supervisor.
+//! A cluster of the real servers on simulated machines. Each machine runs one server: a metadata
+//! replica, a storage node or a gateway. Each server starts from its configuration file, as it does
+//! under `tenfour meta`, `tenfour node` or `tenfour gateway`. A server that exits is restarted, as
+//! it would be under a supervisor.
 
 use crate::kernel::{self, MachineId};
 use anyhow::{Result, bail};
@@ -22,8 +23,9 @@ use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
 const SERVER_PORT: u16 = 9000;
-/// The port on which gateways serve clients of the native (non-S3) protocol. Nodes listen on it too
-/// if clients may read directly from them.
+/// The port for tenfour's native (non-S3) client protocol. That protocol is designed for RDMA, but
+/// runs over TCP in the simulation. Gateways listen on this port. Storage nodes do too, if clients
+/// may read directly from them.
 const RDMA_PORT: u16 = 9100;
 /// File with the `[cluster]` section that all configurations share.
 const CLUSTER_SECTION_FILE: &str = "/common/cluster.toml";
@@ -43,8 +45,9 @@ pub enum Role {
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSize {
     pub meta_replica_count: usize,
-    /// Whether there is a spare metadata replica to which metadata groups can move. The spare is
-    /// the last machine, so that adding it does not renumber the other machines.
+    /// Whether there is a spare metadata replica. It starts without any metadata group (Raft
+    /// group), so that groups can be moved to it. The spare is the last machine, so that adding it
+    /// does not renumber the other machines.
     pub has_spare_replica: bool,
     pub node_count: usize,
     pub gateway_count: usize,
@@ -58,7 +61,8 @@ pub struct Cluster {
     cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
     stopped_machines: RefCell<BTreeSet<MachineId>>,
-    /// The stopped machines that `supervise` will restart, unless a fault stops them first.
+    /// The stopped machines that `supervise` will restart. `mark_stopped` cancels a pending
+    /// restart.
     pending_restarts: RefCell<BTreeSet<MachineId>>,
 }
 
@@ -205,8 +209,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the machine's directory. The disk check at the end of a run finds the nodes'
-    /// directories by their `node-` prefix.
+    /// Returns the machine's directory. A storage node's directory name must start with `node-`,
+    /// because the disk check at the end of a run looks for that prefix.
     pub fn machine_dir(&self, machine: MachineId) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
@@ -240,7 +244,8 @@ impl Cluster {
         }
     }
 
-    /// Deletes each node's on-disk index, which the node can rebuild from its segment files.
+    /// Deletes each storage node's shard index. A node rebuilds this index from the segment files
+    /// that hold its shards.
     pub fn delete_node_indexes(&self) -> Result<()> {
         for machine in self.machines_with_role(Role::Node) {
             std::fs::remove_dir_all(Path::new(&self.machine_dir(machine)).join("target/index"))?;
@@ -268,7 +273,6 @@ impl Cluster {
         }
     }
 
-    /// Starts a machine's server.
     pub fn start_server(&self, machine: MachineId) {
         self.stopped_machines.borrow_mut().remove(&machine);
         let (role, config_path) = (self.role(machine), self.config_path(machine));
@@ -326,8 +330,8 @@ impl Cluster {
                  \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {id}\nfolder = \
                  \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
-            // Only odd-numbered gateways encrypt, so that encrypting and non-encrypting gateways
-            // read each other's objects.
+            // Only odd-numbered gateways encrypt new objects. This tests that gateways with and
+            // without encryption can read each other's objects.
             Role::Gateway => format!(
                 "name = \"gateway-{id}\"\nlisten = \"{listen_address}\"\nfabric = \"tcp\"\npool = \
                  \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \

@@ -159,7 +159,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         SimFaultKind::Clock => {
             let hour_ns = Duration::from_secs(3600).as_nanos() as i64;
             let skew_ns = (fault.random_parameter as i64) % hour_ns;
-            // The clock runs at half to twice the normal speed. 1024 is the normal speed.
+            // Run the clock at between half and twice its normal speed, which is 1024.
             faults::set_clock(
                 machine,
                 skew_ns,
@@ -194,8 +194,8 @@ async fn send_cluster_command(metadata: &Metadata, command: ClusterCommand) {
     }
 }
 
-/// Splits the metadata group that `random_value` selects, and waits for the split to complete. That
-/// can take until all other faults have ended.
+/// Splits the metadata group that `random_value` selects, and waits for the split to complete. The
+/// split may not complete until all other faults have ended.
 async fn split_group(metadata: &Metadata, random_value: u64) {
     let group_ids = metadata.index_groups();
     let Some(group_id) = group_ids
@@ -216,8 +216,8 @@ async fn split_group(metadata: &Metadata, random_value: u64) {
     }
 }
 
-/// Partitions a machine from all others, or reconnects it. `direction_selector % 3` is 0 for both
-/// directions, 1 for inbound only and 2 for outbound only.
+/// Partitions a machine from all others, or reconnects it. `direction_selector % 3` selects the
+/// affected traffic: 0 for both directions, 1 for inbound only and 2 for outbound only.
 fn set_reachable(
     cluster: &Cluster,
     machine: MachineId,

@@ -3,6 +3,8 @@
 //! The parent process starts a fresh child process for each seed, and reports the results. An
 //! earlier run therefore cannot affect the next one, not even through its memory layout.
 //!
+//! A planted bug is a deliberate bug that can be enabled to check that the simulation detects it.
+//!
 //! Start reading at the module `run`, which runs one seed. `cluster` starts the servers, `plan`
 //! generates the fault schedule, and `inject` applies the schedule. `world` spawns the child
 //! process for a seed, and also holds the child's entry point.
@@ -60,26 +62,28 @@ struct Arguments {
     /// Number of clients per gateway.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     clients: u16,
-    /// Maximum object size; an object of 11MiB spans two stripes.
+    /// Maximum object size. Use at least 11MiB to get objects that span two stripes.
     #[arg(long, value_name = "SIZE", default_value = "1MiB")]
     bytes_max: ByteSize,
-    /// Use only the unversioned bucket.
+    /// Use only the unversioned bucket. This skips the workloads for versioning, lifecycle expiry
+    /// and permissions.
     #[arg(long)]
     plain: bool,
-    /// Enable direct reads, and add a native client that receives object data directly from the
-    /// nodes.
+    /// Let clients read object data directly from the storage nodes, bypassing the gateways, and
+    /// add a client that does so.
     #[arg(long)]
     direct_reads: bool,
-    /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`,
-    /// `throttle` and `raft-panic`]. An entry KIND@MACHINE:START+DURATION (times in milliseconds),
-    /// such as `kill@18:500+200`, injects the same fault with every seed.
+    /// Comma-separated fault kinds to inject at random, or `none` [default: all except `split`,
+    /// `move`, `rollback`, `throttle` and `raft-panic`]. An entry of the form
+    /// KIND@MACHINE:START+DURATION, such as `kill@18:500+200`, injects that exact fault with every
+    /// seed. START and DURATION are in milliseconds.
     #[arg(long, value_name = "LIST", value_parser = parse_faults)]
     faults: Option<(String, FaultSpec)>,
     /// Factor applied to the servers' timeouts and delays. Computation takes no simulated time, so
     /// shorter timeouts are safe.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     timeout_scale: TimeScale,
-    /// Enable a planted bug (requires a build with planted bugs).
+    /// Enable a deliberately planted bug (requires a build with `--features planted-bugs`).
     #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     bug: Option<Bug>,
     /// Write a trace of the first seed's run to this file: system calls, server logs and faults.

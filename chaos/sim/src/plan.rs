@@ -1,10 +1,10 @@
-//! The fault schedule of a run. The schedule is generated from the seed and stays within the fault
-//! budget, which is the set of concurrent faults that the store must survive.
+//! The fault schedule of a simulation run. The schedule is generated from the seed and stays within
+//! the fault budget, which limits concurrent faults to those that the cluster must survive.
 //!
-//! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
-//! replicas, and all but one of the gateways. In a [small](is_small_cluster) cluster, they affect
-//! only one node at a time. All faults end by the time the client load ends. After that, all data
-//! must be served again.
+//! At any time, faults affect at most [`FAULTY_NODES_MAX`] storage nodes, a minority of the
+//! metadata replicas, and all but one of the gateways. In a [small](is_small_cluster) cluster, they
+//! affect only one storage node at a time. All faults end by the time the client load ends. After
+//! that, the cluster must serve all data again.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{MachineId, Random};
@@ -16,11 +16,12 @@ use std::str::FromStr;
 use std::time::Duration;
 use tenfour_chaos::schedule::is_small_cluster;
 
-/// Equal to the number of parity shards: up to 4 of a stripe's 14 shards may be unavailable.
+/// Maximum number of storage nodes that are faulty at the same time. It equals the number of parity
+/// shards, which is 4 of a stripe's 14.
 pub const FAULTY_NODES_MAX: usize = 4;
 /// Maximum number of nodes that lose data in one run. The limit is below the number of parity
-/// shards (4), because one node may hold two shards of a stripe: its own, and one that was meant
-/// for a node that was down.
+/// shards (4), because one node may hold two shards of a stripe. That happens when a shard is
+/// written to it in place of a node that is down.
 const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
@@ -34,7 +35,7 @@ const EXPLICIT_FAULT_PARAMETER: u64 = 48_999_999;
 pub enum SimFaultKind {
     /// Kill the server with SIGKILL and restart it.
     Kill,
-    /// Cut the machine's power: unflushed data is lost completely, partly or not at all.
+    /// Cut the machine's power. All, some or none of its unflushed data is lost.
     PowerCut,
     /// Freeze the machine for a while.
     Pause,
@@ -45,8 +46,8 @@ pub enum SimFaultKind {
     /// Delay some of the machine's traffic by seconds, so that a request may arrive after the
     /// sender has retried it.
     Late,
-    /// Reset the machine's connections repeatedly, so that requests are executed, their responses
-    /// are lost, and the senders retry them.
+    /// Reset the machine's connections repeatedly. Some requests are then executed but lose their
+    /// responses, so their senders retry them.
     Reset,
     /// Make the machine's wall clock jump, and its clocks run too fast or too slow.
     Clock,
@@ -65,21 +66,21 @@ pub enum SimFaultKind {
     NoMetadata,
     /// Cut the power of all machines at once.
     Blackout,
-    /// Start draining a node, then put it back in service.
+    /// Start moving all shards off a node, then put the node back in service.
     Drain,
-    /// Split a metadata group. Injected only if named in `--faults`, so that existing seeds keep
-    /// their default fault schedules.
+    /// Split a metadata group. Injected only if named in `--faults`, because adding it to the
+    /// defaults would change the fault schedule of every seed.
     Split,
     /// Move a metadata group to a spare replica, which is added as the last machine. This kind and
     /// the kinds below are injected only if named in `--faults`.
     Move,
-    /// Snapshot a metadata replica's volume, and after the fault's duration restart the replica
-    /// from that stale snapshot.
+    /// Snapshot a metadata replica's volume. When the fault ends, restart the replica from that
+    /// stale snapshot.
     Rollback,
     /// Limit the bandwidth of a metadata replica's links to between 16 and 512 kB/s.
     Throttle,
-    /// Make a metadata replica's Raft core tasks panic. Requires a build with `--features
-    /// planted-bugs`.
+    /// Inject a panic into the tasks that run a metadata replica's Raft logic. Requires a build
+    /// with `--features planted-bugs`.
     RaftPanic,
 }
 
@@ -93,7 +94,6 @@ impl SimFaultKind {
             .collect()
     }
 
-    /// Returns whether this kind applies only to metadata replicas.
     fn applies_only_to_replicas(self) -> bool {
         matches!(
             self,
@@ -112,7 +112,7 @@ impl SimFaultKind {
         }
     }
 
-    /// Returns whether this kind applies only to storage nodes.
+    /// Returns whether this kind is injected at random only into storage nodes.
     fn applies_only_to_nodes(self) -> bool {
         matches!(self, Self::FullDisk | Self::Drain) || self.loses_data()
     }
@@ -328,16 +328,16 @@ fn is_within_budget(
         .filter(|fault| fault.kind.loses_data())
         .map(|fault| fault.machine)
         .collect();
-    // A blackout never overlaps another fault.
+    // A blackout must not overlap another fault.
     if overlapping_faults.any(|fault| {
         fault.kind == SimFaultKind::Blackout || new_fault.kind == SimFaultKind::Blackout
     }) {
         return false;
     }
     let is_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
-    // A fault can displace shards: they are written to substitute nodes instead of their assigned
-    // ones. In a small cluster, one node may then hold more shards of a stripe than the stripe can
-    // lose. So allow no data loss after such a fault.
+    // A fault can displace shards, which means that they are written to substitute nodes instead of
+    // their assigned ones. In a small cluster, one node may then hold more shards of a stripe than
+    // the stripe can afford to lose. So do not let a node lose data after such a fault.
     let may_displace_shards = |fault: &Fault| {
         cluster.role(fault.machine) != Role::Meta || fault.kind == SimFaultKind::Blackout
     };
@@ -354,9 +354,9 @@ fn is_within_budget(
     let max_faulty_machines = match role {
         Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,
-        // If there is only one replica or one gateway, the limit for that role is 0. `max(1)` below
-        // raises the limit to 1, so that this machine can fail too. The cluster is then unavailable
-        // until the machine recovers.
+        // With a single replica or a single gateway, the limit for that role is 0. `max(1)` below
+        // raises it to 1, so that this machine can fail too. The cluster is then unavailable until
+        // the machine recovers.
         Role::Meta => (cluster.voter_count() - 1) / 2,
         Role::Gateway => role_machine_count - 1,
     };

@@ -1,5 +1,8 @@
-//! Faults of metadata replicas that take several steps: rolling a replica back to an old snapshot,
-//! moving a metadata group, and making a replica's Raft core tasks panic.
+//! Injects the metadata replica faults that take several steps:
+//!
+//! - rolling a replica back to an old snapshot;
+//! - moving a metadata group (a Raft group) to another replica;
+//! - making a replica's Raft cores panic. A Raft core is the task that runs one group's Raft logic.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{self, MachineId, faults};

@@ -1,5 +1,8 @@
 //! Runs one seed in this process: starts a cluster, runs clients while faults are injected, waits
 //! for the faults to end, and verifies all data.
+//!
+//! The history is the record of all client operations and their outcomes. A violation is a failed
+//! check of an invariant. `docs/TESTING.md` lists the invariants under ids such as I7.
 
 use crate::cluster::{Cluster, ClusterSize};
 use crate::inject::inject_faults;
@@ -97,7 +100,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     }
     let mut direct_reader = None;
     if options.use_direct_reads {
-        // Use the second gateway: the first one encrypts objects, which rules out direct reads.
+        // Use the second gateway. The first one encrypts objects, and clients cannot read encrypted
+        // objects directly from the nodes.
         let endpoint = cluster.rdma_endpoints().into_iter().nth(1);
         let endpoint = endpoint.context("--direct-reads needs at least two gateways")?;
         direct_reader = Some(DirectReader::prepare(&endpoint, seed).await?);
@@ -180,8 +184,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         history.extend(expiry::possible_expirations(&history, are_clocks_correct));
         checks::check(&history)
     };
-    // Write before reading, so that garbage collection of the overwritten data runs during the
-    // reads.
+    // Do the final writes before the final reads, so that the overwritten data is garbage-collected
+    // while the reads are running.
     let mut violations = write_all(&endpoints, &journal, seed).await;
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
     violations.extend(check_history());
@@ -203,9 +207,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         kernel::trace_message("everything was read back; waiting for all stripes to be intact");
         lifecycle_day_task.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
-        // If an object's stripes were garbage-collected by mistake, their rows in the stripe table
-        // are gone too. The stripe checks then find nothing wrong, so only reading the object
-        // detects the loss.
+        // Read all objects once more after convergence. If an object's stripes were
+        // garbage-collected by mistake, their rows in the stripe table are gone too. The stripe
+        // checks then find nothing wrong, so only reading the object detects the loss.
         let read_back = async || {
             read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed)
                 .await
@@ -258,13 +262,14 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     })
 }
 
-/// Waits for repair and garbage collection to finish, calls `read_back` once more, stops the
-/// cluster, and compares its disks with the metadata.
+/// Waits for repair and garbage collection to finish (convergence), and calls `read_back`. Then
+/// stops the cluster, and compares its disks with the metadata.
 ///
-/// A corrupted disk may have lost tombstones from its segment files. The deleted shards are then
-/// still on disk, but not in the node's shard index, so they are never garbage-collected. In that
-/// case, this function deletes the nodes' indexes, restarts the cluster, and repeats the checks
-/// once. The rebuilt indexes include those shards, so they are collected.
+/// A corrupted disk may have lost the tombstones that mark shards as deleted. Such shards are still
+/// on disk but are not in the node's shard index, so they are never garbage-collected. If
+/// `may_have_lost_data` is set and such garbage is the only violation, this function deletes the
+/// nodes' indexes, restarts the cluster, and repeats the checks once. The rebuilt indexes include
+/// those shards, so they are collected.
 async fn verify_after_convergence(
     cluster: &Cluster,
     meta_replica_count: usize,

@@ -1,5 +1,5 @@
-//! Each seed runs in its own child process. This module has both sides: the parent's code that
-//! spawns the child and reads its result, and the child's entry point.
+//! Runs each seed of the simulation in its own child process. The parent spawns the child and reads
+//! its result through `SeedProcess`. The child's entry point is `run_in_process`.
 
 use crate::Arguments;
 use crate::cluster::ClusterSize;
@@ -19,8 +19,8 @@ use tenfour_types::bugs::ENV_VAR;
 /// Prefix of the child's output line that holds the digest of all simulated system calls. The
 /// parent compares these digests to check determinism.
 const DIGEST_PREFIX: &str = "digest ";
-/// A run's CPU time limit is `base + factor * load duration`. A run that exceeds the limit is
-/// considered stuck.
+/// The `base` and `factor` of a run's CPU time limit, which is `base + factor * load duration`. A
+/// run that exceeds the limit is considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of operations that are printed from the history of one key.
 const PRINTED_RECORDS_MAX: usize = 40;
@@ -47,9 +47,9 @@ impl SeedProcess {
     /// file.
     pub fn start(arguments: &Arguments, seed: u64, trace_path: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        // Pad the seed to a fixed length, and clear the environment. Stack and heap addresses
-        // depend on the size of the arguments and of the environment, and must be the same in every
-        // run.
+        // Pad the seed to a fixed length, and clear the environment. The size of the arguments and
+        // of the environment affects stack and heap addresses, and those addresses must be the same
+        // in every run.
         command
             .env_clear()
             .args(["--world", "--seed", &format!("{seed:020}")]);

@@ -42,8 +42,8 @@ fn same_seed_gives_identical_trace() {
     );
 }
 
-/// Cuts power to all machines at once. This exposes any write that was acknowledged before it was
-/// durable on 14 nodes and on a majority of the metadata replicas.
+/// Cuts power to all machines at once. This exposes any write that was acknowledged too early. A
+/// write must first be durable on all 14 storage nodes and on a majority of the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
     let (succeeded, text) = run_sim(&[

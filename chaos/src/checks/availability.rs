@@ -1,10 +1,13 @@
-//! Checks availability (invariant I7). The fault budget is the set of concurrent faults that the
-//! store must tolerate. While the faults stay within the budget, requests through a healthy gateway
-//! must succeed. After all faults have ended, all data must be readable, and every endpoint must
-//! accept a write.
+//! Checks availability (invariant I7 in `docs/TESTING.md`).
 //!
-//! A failed request is not a violation if its gateway had a fault and has not had time to recover,
-//! or if the faults exceeded the budget at the time.
+//! The fault budget is the set of concurrent faults that the store must tolerate. While the faults
+//! stay within the budget, requests through a healthy gateway must succeed. A failed request is
+//! therefore excused only if its gateway was still recovering from a fault, or if the faults
+//! exceeded the budget.
+//!
+//! An endpoint is a connection to one gateway over one protocol. After all faults have ended, a
+//! final read pass must read all data through every endpoint. A final write pass must store an
+//! object through each of them.
 
 use crate::checks::Violation;
 use crate::faults::InjectedFault;
@@ -20,22 +23,23 @@ use tokio::time::{Instant, sleep};
 
 /// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Once the faults have ended, `read_all` and `write_all` each make a final pass over the
-/// endpoints. Each request of a pass is retried for at least this long, even if the deadline of the
-/// whole pass has expired.
+/// Minimum time for which `read_all` and `write_all` retry each request, even after the deadline of
+/// the whole pass.
 const REQUEST_RETRY_TIME_MIN: Duration = Duration::from_secs(10);
-/// Time after a fault during which the affected process may still fail requests. It covers the
-/// supervisor's backoff, which delays the restart by several seconds if a process exits twice.
+/// Time after a fault during which the affected process may still fail requests. This allows for
+/// the process supervisor, which waits several seconds before it restarts a process that has exited
+/// twice.
 const RESTART_GRACE_US: u64 = 25_000_000;
 /// Like `RESTART_GRACE_US`, but for `FaultKind::StopGateway`, which restarts the gateway twice:
 /// once to arm a failpoint, and again after the gateway has exited at that failpoint.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
 /// If a fault exceeds the fault budget, any gateway may fail requests for this long afterwards.
 const OUTAGE_GRACE_US: u64 = 40_000_000;
-/// Clients with this id or higher are exempt from the availability check: they either connect
-/// through the fault-injecting proxy or are not part of the load.
+/// Clients with this id or higher are exempt from the availability check. They either connect
+/// through the fault-injecting proxy, or are not part of the regular workload.
 pub const FIRST_EXEMPT_CLIENT_ID: u16 = 900;
-/// First client ids of the final read pass and the final write pass.
+/// Client ids of the final read and write passes start at these values. Each pass uses one client
+/// per endpoint.
 const FIRST_READER_ID: u16 = 1000;
 const FIRST_WRITER_ID: u16 = 1500;
 /// Delay between retries in the final passes.
@@ -105,7 +109,7 @@ fn overlaps_fault_or_recovery<'a>(
 }
 
 /// Reads and lists every key and version through every endpoint. Returns the number of successful
-/// reads, and a violation for each read that did not succeed in time.
+/// reads, and a violation for each read that still failed at its deadline.
 pub async fn read_all(
     endpoints: &[Endpoint],
     journal: &HistoryRecorder,

@@ -1,8 +1,10 @@
-//! Checks two invariants on a running cluster: every live stripe regains all its shards without
+//! Waits for a running cluster to converge, that is, to finish repair and garbage collection. This
+//! checks two invariants from `docs/TESTING.md`: every live stripe regains all its shards without
 //! operator intervention (I5), and garbage is collected (I6).
 //!
-//! The metadata is checked first, because that is cheap. Once the metadata shows no missing or
-//! misplaced shard, the nodes read and verify every shard, and repair any damage that they find.
+//! The metadata is checked first, because that is cheap. Once it shows no missing or misplaced
+//! shard, the storage nodes are asked to read and verify every shard. They repair any damage that
+//! they find.
 
 use crate::checks::Violation;
 use crate::checks::replicas;
@@ -24,9 +26,9 @@ use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// A node's count of garbage collection passes must grow by this much to prove that a complete new
-/// pass has run. The first increment may come from a pass that had finished but was not reported
-/// yet. The second may come from a pass that was already in progress.
+/// A node's count of garbage collection passes must grow by this much to prove that it has run a
+/// whole pass since the wait began. The first increment may come from a pass that had finished but
+/// was not reported yet. The second may come from a pass that was already in progress.
 const GC_COUNT_INCREASE_FOR_NEW_PASS: u64 = 3;
 /// Time after the last fault within which every stripe must have all 14 shards again.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -41,7 +43,7 @@ pub struct StripeTable {
 }
 
 impl StripeTable {
-    /// Reads the map and all rows, sorted by id.
+    /// Reads the cluster map and all stripe rows. The rows are sorted by stripe id.
     pub async fn read(metadata: &Metadata) -> Result<Self> {
         let map = metadata.refresh_map().await?;
         Ok(Self {
@@ -51,13 +53,12 @@ impl StripeTable {
     }
 }
 
-/// The result of waiting for a cluster to converge, that is, to finish repair and garbage
-/// collection.
+/// The result of waiting for a cluster to finish repair and garbage collection.
 pub struct Convergence {
     /// The final stripe table, or the error that prevented reading it.
     pub stripe_table: Result<StripeTable>,
-    /// The time until every stripe was intact. On timeout, an error that describes the remaining
-    /// damage.
+    /// How long it took until every stripe was intact. If the wait timed out, the error describes
+    /// the remaining damage.
     pub repair_result: Result<Duration>,
     /// The result of waiting for garbage collection; `Ok` if the wait was not requested.
     pub gc_result: Result<()>,
@@ -94,8 +95,8 @@ pub fn convergence_violation(error: &anyhow::Error) -> Violation {
     Violation::new("I7", format!("the cluster did not converge: {error:#}"))
 }
 
-/// Polls `check_pending` until it returns `None`, and returns the elapsed time. On timeout, fails
-/// with the last reason that `check_pending` returned.
+/// Polls `check_pending`, which describes the work that is still pending, until it returns `None`.
+/// Returns the elapsed time. On timeout, the error contains the last description.
 async fn wait_while_pending(
     timeout: Duration,
     mut check_pending: impl AsyncFnMut() -> Result<Option<String>>,
@@ -114,9 +115,9 @@ async fn wait_while_pending(
     }
 }
 
-/// Waits until garbage is collected. First the metadata groups must free all overwritten data that
-/// they retain for reads in progress. Then every node must complete a new garbage collection pass
-/// over its shards.
+/// Waits until garbage is collected. The metadata groups retain overwritten data for reads in
+/// progress, so they must first release all such data. Then every storage node must complete a new
+/// garbage collection pass over its shards.
 async fn wait_for_gc_completion(metadata: &Metadata) -> Result<Duration> {
     let mut initial_pass_counts = BTreeMap::new();
     wait_while_pending(GC_TIMEOUT, async || {
@@ -133,8 +134,8 @@ async fn wait_for_gc_completion(metadata: &Metadata) -> Result<Duration> {
     .await
 }
 
-/// Describes a node that has not yet completed a full garbage collection pass, or returns `None` if
-/// all have. `initial_pass_counts` holds each node's pass count from when the wait started.
+/// Describes a node that has not yet completed a new garbage collection pass, or returns `None` if
+/// all have. Records each node's count in `initial_pass_counts` when it first sees that node.
 fn describe_lagging_node(
     initial_pass_counts: &mut BTreeMap<NodeId, u64>,
     current_pass_counts: &BTreeMap<NodeId, u64>,
@@ -191,7 +192,7 @@ async fn fetch_gc_pass_counts(metadata: &Metadata) -> Result<BTreeMap<NodeId, u6
     }
 }
 
-/// Runs [`converge`] against a cluster of real processes.
+/// Starts an internal gateway for a cluster of real processes, and runs [`converge`] through it.
 pub async fn wait_for_convergence(
     cluster: &Cluster,
     timeout: Duration,
@@ -215,8 +216,8 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
     wait_result
 }
 
-/// Waits until the stripe table can be read and the reachable nodes hold enough intact shards to
-/// read each stripe. The check bypasses the gateways' caches.
+/// Waits until the stripe table is readable, and every stripe has enough intact shards on reachable
+/// nodes to be read. The check bypasses the gateways' caches.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let cluster_section = read_local_cluster_section(&cluster.dir)?;
     wait_while_pending(timeout, async || {
@@ -239,9 +240,11 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
     .await
 }
 
-/// Waits up to `timeout` until every stripe has all its shards intact on their assigned disks, and
-/// optionally until garbage is collected. Then compares the state of the `replica_count` metadata
-/// replicas. `gateway` is an internal gateway that serves no clients.
+/// Waits up to `timeout` until every stripe has all its shards intact on their assigned disks. If
+/// `wait_for_gc` is set, also waits until garbage is collected. Then compares the states of the
+/// `replica_count` metadata replicas.
+///
+/// `gateway` is used only for these checks, and serves no clients.
 pub async fn converge(
     gateway: &Gateway,
     replica_count: usize,

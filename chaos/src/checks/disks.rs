@@ -1,9 +1,10 @@
 //! Compares the disks with the metadata after all processes have stopped. Every live stripe must
-//! have all its shards (invariant I5), and no other shard may take up space (invariant I6).
+//! have all its shards (invariant I5 in `docs/TESTING.md`). No orphan may take up space (I6). An
+//! orphan is a shard that the metadata does not reference.
 //!
-//! Segment files are scanned in full, according to the format in `docs/ON_DISK.md`. The nodes'
-//! shard indexes are ignored, so a shard or deletion that is recorded only in such an index does
-//! not count.
+//! A node appends shards to segment files, and records deletions there as tombstones. This check
+//! parses those files in full, according to `docs/ON_DISK.md`. It ignores the nodes' shard indexes,
+//! so a shard or deletion counts only if it is in a segment file.
 
 use crate::checks::Violation;
 use crate::checks::convergence::StripeTable;
@@ -30,7 +31,7 @@ struct ShardCopy {
     segment_generation: u64,
     record_sequence: u64,
     record_bytes: usize,
-    /// Whether every block matches its checksum in the header.
+    /// Whether every block of the payload matches its checksum in the record's header.
     is_intact: bool,
 }
 
@@ -51,8 +52,8 @@ pub struct DiskReport {
 }
 
 /// Compares the disks of the cluster in `cluster_dir` with the stripe table, and returns the report
-/// and its violations. An unreadable disk is a violation too. If `forbid_orphans` is set, so are
-/// orphans: shards that the metadata does not reference.
+/// and its violations. An unreadable disk is a violation. Orphans are a violation only if
+/// `forbid_orphans` is set.
 pub fn check(
     cluster_dir: &Path,
     table: &StripeTable,
@@ -166,10 +167,11 @@ fn build_report(
         }
         report.intact_stripe_count += usize::from(intact_shard_count == row.shape().total_shards());
     }
-    // A disk that is marked as lost gets no more writes, not even tombstones, so its leftover
-    // shards do not count as orphans.
+    // A disk that is marked as lost gets no more writes, not even tombstones. Its leftover shards
+    // therefore do not count as orphans.
     copies_by_disk.retain(|disk_id, _| !table.map.is_lost(*disk_id));
-    // Shards of metadata backups have no stripe rows, but do not count as orphans.
+    // Metadata backups are stored as shards too, but are not in the stripe table. They do not count
+    // as orphans.
     let orphans = copies_by_disk
         .values()
         .flatten()
@@ -217,7 +219,8 @@ impl DiskReport {
     }
 }
 
-/// An entry in a segment: a stored shard copy, or tombstones for earlier ones.
+/// A record in a segment file. It holds either a shard copy, or tombstones that delete earlier
+/// copies.
 enum SegmentRecord {
     Stored(ShardKey, ShardCopy),
     Tombstoned(Vec<Tombstone>),
@@ -262,9 +265,10 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
     Ok(copies)
 }
 
-/// Adds a segment's records to `records_by_sequence`, keyed by sequence number. Skips records with a damaged
-/// header, as a node does. Such a record is not an orphan: a node can no longer find it, and its
-/// space is freed together with its segment.
+/// Adds a segment's records to `records_by_sequence`, keyed by sequence number.
+///
+/// Skips any record with a damaged header, as a node does. Such a record is not an orphan, because
+/// a node can no longer find it. Its space is freed together with its segment.
 fn read_segment(
     segment_bytes: &[u8],
     superblock: &Superblock,

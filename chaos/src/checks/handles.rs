@@ -1,12 +1,15 @@
-//! Workload for the native client's object handles. Through each gateway, a user (the holder) opens
-//! objects and keeps reading them. Meanwhile, the root user overwrites and deletes the objects, and
-//! finally revokes the holder's access.
+//! Workload for the native client's object handles. A handle refers to the version of an object
+//! that was current when it was opened.
 //!
-//! A read must return bytes of the opened version (invariant I3). Once the gateway has denied the
-//! holder's requests for one second, reads through open handles must fail too (I12).
+//! Through each gateway, a user (the holder) opens objects and keeps reading them. In each round,
+//! the root user overwrites and deletes an open object, and may then revoke the holder's access.
 //!
-//! Each round uses a new key. Otherwise, an earlier policy change that timed out could take effect
-//! late and restore access.
+//! A read must return bytes of the opened version (invariant I3 in `docs/TESTING.md`). Once the
+//! gateway has denied the holder's requests for one second, reads through open handles must fail
+//! too (I12).
+//!
+//! Each round uses a new object key. Otherwise, a bucket policy update that timed out in an earlier
+//! round could take effect late and restore access.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
@@ -30,11 +33,12 @@ const HOLDER_CREDENTIALS: (&str, &str) = ("holder", "a-holder-of-handles");
 const FIRST_CLIENT_ID: u16 = 3200;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of pauses of `STEP_INTERVAL` that add up to one second, the time limit for revoking a
-/// handle.
+/// A handle must stop working within one second of a revocation. This many pauses of
+/// `STEP_INTERVAL` add up to that second.
 const REVOCATION_PAUSE_COUNT: u32 = 10;
 /// Number of small objects that stay open for the whole run. Each is the only object in its stripe.
-/// Repacking, which merges such objects into shared stripes, therefore moves it while it is open.
+/// Background repacking merges such objects into shared stripes, so it moves them while they are
+/// open.
 const LONG_LIVED_HANDLE_COUNT: u32 = 16;
 
 #[derive(Default)]
@@ -42,7 +46,7 @@ pub struct HandleReport {
     violations: Vec<Violation>,
     pub verified_read_count: u64,
     pub verified_revocation_count: u64,
-    /// Errors of failed operations. They are acceptable only in a run with injected faults.
+    /// Errors of failed operations. Failures are acceptable only in a run with injected faults.
     pub operation_errors: Vec<String>,
 }
 
@@ -242,8 +246,9 @@ impl HandleHolder<'_> {
         if data.len() as u64 != end - start || !value.pattern().matches(start, &data) {
             self.add_violation("I3", handle, "returned bytes of another version");
         }
-        // If the data fails the client's validation, the client retries the read, which hides the
-        // failure. The failure is still a violation, because no injected fault corrupts memory.
+        // The client validates the data that it reads from the gateway's memory, and silently
+        // retries if that fails. Such a failure is still a violation, because no injected fault
+        // corrupts memory.
         if handle.validation_failures() > validation_failures_before {
             self.add_violation(
                 "I3",

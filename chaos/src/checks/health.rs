@@ -1,12 +1,12 @@
-//! Checks the health report that `tenfour status` displays (invariant I13). The report must never
-//! overstate how many failures the cluster can survive, and must never be `ok` while all writes
-//! fail.
+//! Checks the health report that `tenfour status` displays (invariant I13 in `docs/TESTING.md`).
+//! The report must never overstate how many failures the cluster can survive, and must never be
+//! `ok` while all writes fail.
 //!
-//! [`sample_health_reports`] samples the report during the faults. With each sample, it computes an independent
-//! upper bound on the fault tolerance. The bound is derived from the stripe metadata, and from the
-//! processes that `/proc` shows as dead or stopped. [`check_health_samples`] compares the report with that bound.
-//! A heavily loaded machine causes no false alarms, because delays can only lower the reported
-//! tolerance and raise the bound.
+//! While faults are injected, [`sample_health_reports`] queries the report repeatedly. For each
+//! sample, it also computes its own upper bound on the fault tolerance. That bound is based on the
+//! stripe metadata, and on which processes are dead or stopped. [`check_health_samples`] then
+//! compares each report with its bound. A heavily loaded machine causes no false alarms, because
+//! delays can only lower the reported tolerance and raise the bound.
 //!
 //! After the run, [`verify_claimed_tolerance`] stops as many processes as the reported fault
 //! tolerance allows, and checks that all data is still readable.
@@ -41,8 +41,8 @@ const OVERSTATED_SAMPLES_MIN: usize = 3;
 /// to reconnect after a fault.
 const OUTAGE_DURATION_MIN_US: u64 = 10_000_000;
 
-/// Number of additional failures of each kind that the cluster can tolerate; `None` if too many
-/// have already occurred.
+/// Number of additional failures of each kind that the cluster can tolerate. A field is `None` if
+/// that number is unknown, or if too many failures have already occurred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FailureTolerance {
     pub node_failures: Option<usize>,
@@ -51,7 +51,7 @@ pub struct FailureTolerance {
 }
 
 impl FailureTolerance {
-    /// For every kind of failure, the tolerance is either unknown or already exceeded.
+    /// Claims no tolerance for any kind of failure.
     pub const NONE: Self = Self {
         node_failures: None,
         disk_failures: None,
@@ -59,8 +59,8 @@ impl FailureTolerance {
     };
 
     fn from_health(health: &Health) -> Self {
-        // Ignore the reported tolerance if the health report did not scan all stripes with
-        // misplaced shards. The report itself then warns that the tolerance may be too high.
+        // The health report may have scanned only some of the stripes with misplaced shards. In
+        // that case it warns that its tolerance may be too high, so ignore the value.
         let tolerance = health
             .tolerance
             .filter(|_| health.stripes.has_scanned_all_misplaced);
@@ -133,8 +133,11 @@ impl FailureTolerance {
 }
 
 /// Returns how many failure domains (nodes or disks) can be lost while the stripe stays readable,
-/// or `None` if it is already unreadable. Assumes the worst case, in which the domains with the
-/// most shards are lost first. A shard that may be on more than one disk is assumed to survive.
+/// or `None` if it is already unreadable. Assumes that the domains with the most shards are lost
+/// first.
+///
+/// `disks_per_shard` lists the disks that may hold each shard. A shard with several such disks is
+/// assumed to survive.
 fn tolerated_losses<D: Ord>(
     disks_per_shard: &[Vec<DiskId>],
     shape: Shape,
@@ -243,9 +246,9 @@ fn unchanged_stripes<'a>(
     })
 }
 
-/// Returns the names of the dead or stopped processes. The name of a stopped process is paired with
-/// its context switch counts from `/proc`. Two calls therefore return different entries if the
-/// process ran in between.
+/// Returns the names of the processes that are dead, or stopped by a signal. Each stopped process
+/// is paired with its context switch counts from `/proc`. By comparing two results, a caller can
+/// tell whether the process ran in between.
 fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
     let entry_if_down = |name: &String| {
@@ -312,8 +315,8 @@ pub fn check_health_samples(
     overstatement.into_iter().chain(outage).collect()
 }
 
-/// Finds a period between `start_us` and `end_us` in which writes through healthy gateways kept
-/// failing, and none succeeded.
+/// Looks for a write outage between `start_us` and `end_us`, and returns it as a violation. In an
+/// outage, writes through healthy gateways keep failing, and no write succeeds.
 fn find_outage(
     start_us: u64,
     end_us: u64,
@@ -356,10 +359,11 @@ fn find_outage(
         })
 }
 
-/// Stops as many nodes and metadata replicas as the health report claims that the cluster can lose.
-/// Then verifies that every stripe still has enough intact shards. All shards must be intact
-/// beforehand, since the report does not account for undetected damage. Returns the names of the
-/// stopped processes.
+/// Stops as many nodes and metadata replicas as the cluster can lose according to its health
+/// report. Then verifies that every stripe still has enough intact shards, and resumes the
+/// processes. Returns their names.
+///
+/// All shards must be intact beforehand, since the report does not account for undetected damage.
 pub async fn verify_claimed_tolerance(
     cluster: &Cluster,
     metadata: &Metadata,

@@ -1,9 +1,10 @@
-//! Misbehaving clients ("intruders"), which check two invariants. Every gateway must reject
-//! requests with a wrong secret or an expired URL (I10). An upload that is aborted mid-body must
-//! never become visible (I4), even if the client sent its last bytes slowly, one at a time.
+//! Misbehaving clients ("intruders"), which check two invariants from `docs/TESTING.md`. Every
+//! gateway must reject requests with a wrong secret or an expired URL (I10). An upload that is
+//! aborted mid-body must never become visible (I4), even if the client slowed to one byte at a time
+//! before it disconnected.
 //!
-//! Each intruder talks to one gateway over plain HTTP, at the same time as the regular load and
-//! under the same faults. An unreachable gateway is not a violation.
+//! Each intruder talks to one gateway over plain HTTP, alongside the regular workload and under the
+//! same faults. An unreachable gateway is not a violation.
 
 use crate::checks::Violation;
 use crate::cluster::ROOT_CREDENTIALS;
@@ -24,10 +25,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Range of pauses between an intruder's requests.
 const PAUSE_RANGE_MS: std::ops::Range<u64> = 100..600;
-/// Delay after which a presigned URL that is valid for one second has expired.
+/// How long to wait before sending a presigned URL that is valid for one second, so that it has
+/// certainly expired.
 const URL_EXPIRY_DELAY: Duration = Duration::from_millis(2500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum declared size of an aborted upload.
+/// Maximum `Content-Length` of an aborted upload.
 const ABORTED_UPLOAD_BYTES_MAX: u64 = 3 << 20;
 /// The maximum number of bytes that an aborted upload sends one at a time, and the pause after each
 /// byte.
@@ -118,8 +120,9 @@ impl Intruder {
         keys().choose(&mut self.random).cloned().unwrap_or_default()
     }
 
-    /// Sends a request with an invalid presigned URL, and checks that it is rejected. With a
-    /// non-zero `send_delay`, the URL expires before it is sent.
+    /// Sends a request with a URL presigned with `secret_key`, and checks that it is rejected.
+    /// Either the secret must be wrong, or `send_delay` must be non-zero, which makes the URL
+    /// expire before it is sent.
     async fn send_unauthorized(
         &mut self,
         defect_description: &str,

@@ -1,12 +1,16 @@
 //! Checks listings key by key against the history of writes.
 //!
-//! Only definite errors are reported. A key must be listed if its PUT was acknowledged before the
-//! listing started, and no DELETE can have followed that PUT. A key must not be listed if its
-//! DELETE was acknowledged, and no PUT can have followed that DELETE. A listed version must have
-//! been stored under that key. It must not be listed if it was definitely replaced before the
-//! listing started.
+//! Only definite errors are reported:
 //!
-//! For operations that overlap the listing or have an unknown outcome, either result is accepted.
+//! - A key must be listed if its PUT was acknowledged before the listing started, and no DELETE can
+//!   have followed that PUT.
+//! - A key must not be listed if its DELETE was acknowledged, and no PUT can have followed that
+//!   DELETE.
+//! - A listed version must have been stored under that key.
+//! - A version must not be listed if it was definitely replaced before the listing started.
+//!
+//! If a write overlaps the listing or has an unknown outcome, the listing may or may not reflect
+//! it.
 
 use crate::checks::versions::{
     is_certainly_removed, is_unanswered_forbidden_removal, latest_effect_time_us, may_be_removed,
@@ -60,7 +64,8 @@ fn is_possibly_applied_write(record: &Record) -> bool {
     record.action.is_write() && may_have_succeeded && !is_unanswered_forbidden_removal(record)
 }
 
-/// Returns an error description if a key that the listing omits should have been listed.
+/// Checks a key that the listing omits. Returns an error description if `writes`, the writes to
+/// that key, prove that it should have been listed.
 fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
     let is_stored_before_listing_and_not_removed = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {

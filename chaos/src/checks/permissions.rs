@@ -1,16 +1,17 @@
 //! Checks that granting or revoking a permission takes effect on all gateways as soon as the change
-//! is acknowledged (I12).
+//! is acknowledged (invariant I12 in `docs/TESTING.md`).
 //!
-//! A request is checked against every permission state that it may have seen. Those states are the
-//! last one acknowledged before the request started, and any later state that was requested before
-//! the request ended.
+//! A response is correct if it matches any permission change that the request may have seen. The
+//! request may have seen the last change that was acknowledged before it started. It may also have
+//! seen any later change that was sent before it ended.
 
 use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};
 use std::collections::BTreeMap;
 
-/// Returns a violation for each request of a test user that was wrongly allowed or wrongly denied.
-/// The test users are the "guest" in `load::permissions` and the "visitor" in `load::sharing`.
+/// Returns a violation for each request that was wrongly allowed or wrongly denied. The requests
+/// come from two test users: the "guest" in `load::permissions` and the "visitor" in
+/// `load::sharing`.
 pub fn check_permissions(history: &[Record]) -> Vec<Violation> {
     let mut records_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
     for record in history {

@@ -1,30 +1,31 @@
-//! Checks that the operations on one key are linearizable as a register with read, write,
-//! conditional write and delete.
+//! Checks that the operations on one key are linearizable. The key is modelled as a register that
+//! supports read, write, conditional write and delete. The register's value is an object version.
 //!
 //! The search walks the history in time order (just-in-time linearization, Lowe 2017; based on Wing
-//! and Gong 1993). Each search state holds a possible register value, and the set of pending
-//! operations that were applied to reach that value.
+//! and Gong 1993). An operation is pending from its request until its response. Each search state
+//! holds a possible register value, and the pending operations that were applied to reach that
+//! value.
 //!
-//! An operation with an unknown outcome stays pending forever, and need never take effect. Two
-//! rules limit the number of states that such operations create. First, a state is dropped if
-//! another state reaches the same value with only a subset of the same unknown-outcome operations.
-//! Second, if no client can tell two unknown-outcome writes apart, they are applied in the order in
-//! which they started.
+//! An operation with an unknown outcome, such as a timeout, stays pending forever and may never
+//! take effect. Two rules limit the number of states that such operations create. First, a state is
+//! dropped if another state reaches the same value with only some of its unknown-outcome
+//! operations. Second, if no client can tell two unknown-outcome writes apart, they are applied in
+//! the order in which they started.
 //!
-//! With versioning, a write hides the previous version. Permanently removing the newest version
-//! exposes an earlier one. Any remaining version can then become the newest, unless another
-//! remaining version was definitely written after it. A delete marker is a version that reads as
-//! absent.
+//! With versioning, a write hides the previous version. If the newest version is permanently
+//! removed, an earlier one becomes visible again. This can be any remaining version, except one
+//! that was definitely written before another remaining version. A delete marker is a version that
+//! reads as absent.
 //!
 //! Object contents are not checked here. The clients verify the bytes that they read, and record a
-//! version as observed only if those bytes match content that was stored.
+//! version as observed only if its bytes are correct.
 
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
-/// Maximum number of search states at one point in the history. Beyond this limit, the key is
-/// reported as undecided, which counts as a failure.
+/// Maximum number of search states at one point in the history. Beyond this limit, the search gives
+/// up with `Verdict::Undecided`, which fails the run.
 const STATES_MAX: usize = 200_000;
 
 /// The result of the linearizability search.
@@ -56,8 +57,8 @@ struct Operation<'a> {
     effect: Effect,
     record: &'a Record,
     has_known_outcome: bool,
-    /// Index of the previous unknown-outcome operation with the same effect. That operation must be
-    /// applied first.
+    /// For an operation with an unknown outcome, the index of the previous such operation with the
+    /// same effect. That earlier operation must be applied first.
     predecessor_index: Option<usize>,
 }
 
@@ -121,9 +122,9 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .iter()
         .filter_map(|record| referenced_version(record))
         .collect();
-    // Treat acknowledged versions that lifecycle rules may expire as observed, so that
-    // `merge_unobserved_versions` keeps them distinct. The search can then detect that such a
-    // version disappeared before it was due to expire.
+    // `merge_unobserved_versions` treats all versions that no client observed as one. Exclude
+    // acknowledged versions that a lifecycle rule may expire, by marking them as observed. The
+    // search can then detect that such a version disappeared too early.
     let acknowledged_records = records
         .iter()
         .filter(|record| record.outcome == Outcome::Done);
@@ -146,9 +147,9 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         let Some((mut effect, has_known_outcome)) = effect_of(record) else {
             continue;
         };
-        // If the history removes versions, drop the precondition of an unknown-outcome write. The
-        // write may first become visible when a newer version is removed, and by then its
-        // precondition may no longer hold.
+        // If the history contains version removals, ignore the precondition of a write with an
+        // unknown outcome. The search may apply that write late, when the removal of a newer
+        // version first exposes it. By then, its precondition may no longer hold.
         if let Effect::Write { condition, .. } = &mut effect
             && has_removals
             && !has_known_outcome
@@ -247,6 +248,8 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
 
 /// Returns the possible register values after `effect`. The list is empty if the effect is
 /// impossible while the register holds `register_value`.
+///
+/// If the effect removes the newest version, `possible_newest_versions` supplies the result.
 fn apply_effect(
     effect: Effect,
     register_value: Option<Value>,
@@ -278,8 +281,8 @@ fn apply_effect(
 }
 
 /// Returns the versions that can be the newest after `removed_version` is removed. A remaining
-/// version is ruled out only if another remaining version was definitely written later: its write
-/// started after the first version's write had completed.
+/// version is ruled out only if its write completed before the write of another remaining version
+/// started.
 fn possible_newest_versions(
     operations: &[Operation<'_>],
     completed_ops: &BTreeSet<usize>,
@@ -326,11 +329,10 @@ fn possible_newest_versions(
 }
 
 /// Applies pending operations to `states` in every possible order. Returns the resulting states in
-/// which the operation at `completing_op_index` has been applied, or `None` if the search visits
-/// more than `STATES_MAX` states.
+/// which the operation at `completing_op_index` has been applied. Returns `None` if the search
+/// visits more than `STATES_MAX` states.
 ///
-/// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to
-/// the same outcomes.
+/// A state is skipped if a visited state dominates it, as defined at [`VisitedStates`].
 fn reachable_states(
     operations: &[Operation<'_>],
     (pending_ops, completed_ops): (&BTreeSet<usize>, &BTreeSet<usize>),
@@ -402,8 +404,11 @@ fn reachable_states(
     Some(result_states)
 }
 
-/// The visited search states. State A dominates state B if both have the same value and the same
-/// known-outcome operations, and A's unknown-outcome operations are a subset of B's.
+/// The search states visited so far.
+///
+/// State A dominates state B if B adds nothing to A but further unknown-outcome operations. That
+/// is, both have the same register value and have applied the same known-outcome operations, and
+/// A's unknown-outcome operations are a subset of B's. A then leads to every outcome that B does.
 #[derive(Default)]
 struct VisitedStates {
     unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>>,

@@ -1,8 +1,11 @@
-//! Checks the metadata replicas (invariant I8): no term has two leaders, a replica resumes voting
-//! soon after a fault, and all replicas have the same state at the same log index.
+//! Checks the metadata replicas (invariant I8 in `docs/TESTING.md`). In each Raft group:
+//!
+//! - no term has two leaders;
+//! - a replica resumes voting soon after a fault;
+//! - all replicas have the same state at the same log index.
 //!
 //! The first two properties are checked by polling every replica during the run. The third is
-//! checked once the cluster is quiescent.
+//! checked once the cluster is idle.
 
 use crate::checks::Violation;
 use crate::load::workload::HistoryRecorder;
@@ -14,12 +17,12 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between polls of the replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time until all replicas are again voting in every group. It is longer than the effect of
-/// any fault on a replica.
+/// Maximum time for which any replica may be missing from the voters of any group. No fault affects
+/// a replica for this long.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout and minimum number of attempts for idle replicas to reach the same log index. The check
-/// fails only once the timeout has expired and the attempts have been made. A timeout alone is not
-/// enough, because one attempt computes the digest of a large table and can be slow.
+/// How long, and at least how many times, to check whether idle replicas have reached the same log
+/// index. The check fails only once both limits are reached. A timeout alone is not enough, because
+/// a single attempt can be slow: it computes the digest of large tables.
 const CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS: (Duration, u32) = (Duration::from_secs(20), 4);
 
 /// Records the leader of each metadata group and term, and the violations seen while polling the
@@ -142,9 +145,9 @@ pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -
     violations
 }
 
-/// Checks that all replicas report the same digest. Each entry holds a replica's address, its log
-/// index and the digest of its tables. Returns `None` if a replica is missing, or if the replicas
-/// are at different log indexes.
+/// Checks that all replicas report the same digest. Each entry of `digests` holds a replica's
+/// address, its log index and the digest of its tables. Returns `None` if they cannot be compared
+/// yet, because a replica is missing or the log indexes differ.
 fn compare_digests(
     digests: &[(HostPort, u64, [u8; 16])],
     replica_count: usize,

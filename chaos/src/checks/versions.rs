@@ -1,9 +1,11 @@
-//! Checks that an object version never changes and exists until it is removed, regardless of other
-//! writes to its key.
+//! Checks the history of a versioned bucket. An object version must never change, and must exist
+//! until it is removed, regardless of other writes to its key. To check this, [`version_histories`]
+//! models each version as a register that is written once and deleted at most once.
 //!
-//! Each version is modelled as a register that is written once and deleted at most once
-//! ([`version_histories`]). A version that Object Lock protects must never be removed (invariant
-//! I11). In version listings, only definite errors are reported.
+//! A version that Object Lock protects must never be removed (invariant I11 in `docs/TESTING.md`).
+//!
+//! Version listings are checked too. If a write overlaps a listing or has an unknown outcome, the
+//! listing may or may not reflect it.
 
 use crate::checks::Violation;
 use crate::checks::availability::FIRST_EXEMPT_CLIENT_ID;
@@ -53,12 +55,13 @@ pub fn is_unanswered_forbidden_removal(record: &Record) -> bool {
     is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
-/// Value of a version's register while the version (an object or a delete marker) exists. Readers
-/// verify the content themselves.
+/// Value of a version's register while the version (an object or a delete marker) exists. A
+/// constant is enough, because the clients verify the content when they read it.
 const VERSION_PRESENT: Value = Value(1);
 
-/// Returns the history of each version that was requested by id, expressed as operations on an
-/// unversioned key.
+/// Returns a separate history for each version that was read or removed by its id. The version is
+/// treated like an unversioned key: its creation becomes a PUT, and its removal a DELETE. Each
+/// entry holds the key, the version and its history.
 pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
     let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history
@@ -168,9 +171,9 @@ pub fn check_removals_and_listings(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// Checks that a removal was accepted or rejected as the version's Object Lock setting requires. A
-/// forbidden removal may succeed in one case: a permitted request may already have removed the
-/// version.
+/// Returns a problem if `record` is a version removal whose outcome contradicts the version's
+/// Object Lock setting. A forbidden removal may report success only if a permitted request may
+/// already have removed the version.
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removed_version()?;
     let is_permitted_removal = |write: &&&Record| {
@@ -185,8 +188,9 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         {
             Some("removed a locked version")
         }
-        // Exempt clients may connect through the fault-injecting proxy, which can corrupt a
-        // request's credentials. Their requests can therefore be rejected legitimately.
+        // Clients from `FIRST_EXEMPT_CLIENT_ID` up may connect through the fault-injecting proxy,
+        // which can corrupt a request's credentials. Their requests can therefore be rejected
+        // legitimately.
         Outcome::Rejected
             if !is_forbidden_removal(record) && record.client < FIRST_EXEMPT_CLIENT_ID =>
         {
@@ -221,7 +225,8 @@ fn check_listed_versions(
             ));
         }
     }
-    // Skip delete markers whose version id is unknown because their DELETE got no response.
+    // Skip delete markers that cannot be matched to a write. If a DELETE got no response, the
+    // client never learned the version id of its marker.
     let identified_entries: Vec<&&ListedVersion> = entries
         .iter()
         .filter(|entry| entry.version != Value::default())

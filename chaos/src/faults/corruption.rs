@@ -1,6 +1,7 @@
-//! Silent disk corruption: bit flips, lost writes and misdirected writes.
+//! Injects silent disk corruption: bit flips, lost writes and misdirected writes.
 //!
-//! Only segment files are corrupted, because they hold the data that a node cannot rebuild locally.
+//! Only segment files, which store the shards, are corrupted. They hold the data that a node cannot
+//! rebuild locally.
 
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
@@ -11,8 +12,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Number of bits flipped per fault. It is high because most data on a busy disk belongs to
-/// overwritten objects, so only a few of the flips hit data that is still read.
+/// Number of bits flipped per fault. The number is high because most data on a busy disk belongs to
+/// overwritten objects, so only a few flips hit live data.
 const FLIPS_PER_FAULT: usize = 1000;
 /// Maximum number of random offsets that are tried in search of non-zero bytes to corrupt.
 const FLIP_ATTEMPTS_MAX: usize = 10_000;
@@ -43,7 +44,8 @@ fn open_segment(segment_path: &Path) -> Result<File> {
     result.with_context(|| format!("failed to open {}", segment_path.display()))
 }
 
-/// Flips bits in non-zero bytes of the segments, and returns a summary.
+/// Flips random bits in the non-zero bytes of a disk's segment files. Returns a description of what
+/// was done.
 pub fn flip_bits(disk_dir: &Path, rng: &mut StdRng) -> Result<String> {
     let open_with_len = |path: PathBuf| {
         let file = open_segment(&path)?;
@@ -93,9 +95,9 @@ impl DiskSnapshot {
         ))
     }
 
-    /// Reverts some blocks that were written since the snapshot. If `should_misdirect` is set, also
-    /// writes each reverted block's new content to another block of the same segment. Returns a
-    /// summary.
+    /// Simulates lost writes by reverting some blocks that have changed since the snapshot. If
+    /// `should_misdirect` is set, also writes each reverted block's new content to another block of
+    /// the same segment. Returns a description of what was done.
     pub fn lose_writes(&self, should_misdirect: bool, rng: &mut StdRng) -> Result<String> {
         let mut changed_blocks = Vec::new();
         for (path, old_content) in &self.0 {

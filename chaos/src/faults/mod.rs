@@ -1,5 +1,6 @@
 //! Injects planned faults into a cluster's processes, files and network, and records what was done
-//! and when.
+//! and when. The process that a fault affects is its victim. To wipe a process is to delete its
+//! data while it is running.
 
 pub mod corruption;
 pub mod proxy;
@@ -34,12 +35,13 @@ const THROTTLE_DUTY_CYCLE: (Duration, Duration) =
     (Duration::from_millis(80), Duration::from_millis(20));
 /// Number of attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// An injected crash stops a gateway the Nth time that it reaches a chosen failpoint (the crash
-/// point). N is random and at most this value, so the crash can occur while any of a stripe's 14
-/// shards is being sent.
+/// An injected crash makes a gateway exit the Nth time that it reaches a chosen failpoint (the
+/// crash point). N is random, and this is its maximum. It is large enough for the crash to hit any
+/// of a stripe's 14 shard writes.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
-/// Maximum time to wait for a small cluster to recover from one fault before injecting the next.
+/// A small cluster has fewer nodes than a full stripe has shards. It must recover from one fault
+/// that affects shards before the next is injected. This is the maximum wait for that recovery.
 const SMALL_CLUSTER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Record of a fault injection.
@@ -50,8 +52,8 @@ pub struct InjectedFault {
     pub victim: String,
     /// Start time, in µs on the clock of the operation history.
     pub at: u64,
-    /// End time in µs for faults with a duration, such as pauses and partitions; otherwise the
-    /// start time.
+    /// End time in µs. For a fault without a duration, such as a kill, this is just after the start
+    /// time.
     pub until: u64,
     /// Details of the fault, or the reason why it was not injected.
     pub note: String,
@@ -63,7 +65,7 @@ pub struct InjectedFault {
 /// The action that ends a fault with a duration.
 enum UndoAction {
     None,
-    /// The process is alternately paused and resumed until the fault ends.
+    /// Ends the alternate pausing and resuming of a process, and leaves it running.
     StopThrottling(Pid),
     RestoreSpace(PathBuf),
     Resume(Pid),
@@ -73,9 +75,9 @@ enum UndoAction {
 /// Injects the planned faults, and returns when the last one has ended. Their start offsets are
 /// relative to the time of this call.
 ///
-/// Two thirds of the faults that are planned for a metadata replica are redirected to the current
-/// leader of a metadata group. At most one replica is still faulty at a time, because the plan
-/// never overlaps two replica faults.
+/// A fault that is planned for a metadata replica is redirected, two times in three, to the current
+/// leader of a random metadata group. This cannot make two replicas faulty at once, because the
+/// plan never overlaps two replica faults.
 pub async fn inject_faults(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -183,8 +185,8 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     false
 }
 
-/// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes. One fault
-/// plan destroys data on at most that many nodes.
+/// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes. That is the
+/// most nodes on which the faults of one run destroy data.
 async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
     let rows_result = fetch_all_stripes(metadata).await;
     rows_result.is_ok_and(|rows| {
@@ -376,8 +378,9 @@ fn start_partition(
         .filter(|name| *name != victim)
         .collect();
     match rng.random_range(0..6) {
-        // Partition the process from one role only. This covers two hard cases: a stale leader that
-        // clients can still reach, and a leader that executes a request but whose response is lost.
+        // Cut the victim off from the processes of one role only. This covers two hard cases. A
+        // stale leader may remain reachable by the gateways. Or a leader may execute a request, but
+        // its response is lost.
         0..3 => {
             let roles = if victim.starts_with("gateway") {
                 ["meta", "node"]
@@ -420,7 +423,7 @@ fn start_partition(
 }
 
 /// Removes a directory while the process that uses it is running. If the directory is a mount
-/// point, unmounts it instead.
+/// point, unmounts it instead. Returns a description of what was done.
 pub fn wipe_dir(dir: &Path) -> Result<String> {
     if is_mount_point(dir) {
         let output = Command::new("umount")

@@ -1,8 +1,8 @@
 //! A fault-injecting proxy between clients and a gateway. It delays data, drops connections, and
 //! flips bits in requests.
 //!
-//! Responses are delayed and truncated but never corrupted. A range GET over HTTP has no checksum
-//! other than TCP's, so a client could not detect the corruption.
+//! Responses are delayed and truncated, but never corrupted. A client could not detect such
+//! corruption, because a range GET over HTTP has no checksum other than TCP's.
 
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 /// Maximum size of a forwarded chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Each chunk has a 1 in N chance of each kind of fault. The three values are N for a delay, N for
-/// a dropped connection, and N for a bit flip (in requests only).
+/// Average number of forwarded chunks per delay, per dropped connection, and per bit flip, in that
+/// order. Bits are flipped only in requests.
 const CHUNKS_PER_FAULT: (u32, u32, u32) = (40, 400, 200);
 /// A delayed chunk is held back for a random time in this range.
 const DELAY_RANGE_MS: std::ops::Range<u64> = 5..400;

@@ -1,6 +1,6 @@
-//! Simulates hosts with network namespaces. Their processes start from configuration files, and no
-//! supervisor restarts them. The first three hosts each run a metadata replica, a node and a
-//! gateway. The other hosts run only a node.
+//! Simulates hosts with network namespaces. The first three hosts each run a metadata replica, a
+//! storage node and a gateway. The other hosts run only a storage node. Each process is started
+//! from its own configuration file, and no supervisor restarts it.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::net::TestNetwork;
@@ -15,7 +15,7 @@ use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, wr
 use tenfour_daemon::files::write_private_text;
 use tokio::process::{Child, Command};
 
-/// Number of hosts before (`INITIAL_HOST_COUNT`) and after (`FINAL_HOST_COUNT`) the cluster is expanded.
+/// The cluster starts with this many hosts, and is later expanded to `FINAL_HOST_COUNT`.
 pub(super) const INITIAL_HOST_COUNT: u32 = 3;
 pub(super) const FINAL_HOST_COUNT: u32 = 5;
 const DISKS_PER_HOST: u32 = 2;
@@ -161,7 +161,7 @@ impl SimulatedHosts {
                     )
                 }));
             }
-            // Without a cache, every read reaches the nodes.
+            // Disable the gateway's cache, so that every read reaches the storage nodes.
             _ => lines.push(format!(
                 "name = 'gateway-{host_number}'\nlisten = '{address}:9000'\nfabric = 'tcp'\n\
                  pool = '64MiB'\ncache = 0\ncodec = 'cpu'"

@@ -1,10 +1,10 @@
 //! `tenfour-chaos hosts`: checks that a three-host cluster survives the loss of any one host, and
 //! can be expanded to five hosts.
 //!
-//! A client stores new objects throughout. Each host is killed in turn, and one is wiped as well.
-//! While a host is down, every acknowledged object must be readable and new PUTs must succeed. The
-//! next host is killed as soon as the health report says that the cluster tolerates another node
-//! failure.
+//! A client stores new objects throughout the test. Each host is killed and restarted in turn. One
+//! host is also wiped, which deletes all its data. While a host is down, every acknowledged object
+//! must be readable and new PUTs must succeed. The next host is killed once the cluster reports
+//! that it is healthy and tolerates another node failure.
 
 mod machines;
 
@@ -28,12 +28,12 @@ use tenfour_report::verdict::{State, Verdict};
 use tenfour_types::{NodeId, Shape};
 use tokio::time::{Instant, sleep};
 
-/// Object sizes, used in rotation. One object in every `LARGE_OBJECT_INTERVAL` has
-/// `LARGE_OBJECT_BYTES` instead, and spans two stripes.
+/// Object sizes in bytes, used in rotation. Every `LARGE_OBJECT_INTERVAL` objects, one has
+/// `LARGE_OBJECT_BYTES` instead, so that it spans two stripes.
 const OBJECT_SIZES: [u64; 6] = [1, 4096, 20_000, 100_000, 300_000, 1 << 20];
 const LARGE_OBJECT_INTERVAL: u64 = 100;
 const LARGE_OBJECT_BYTES: u64 = 9 << 20;
-/// Number of PUTs that have to succeed in each phase.
+/// Number of PUTs that must succeed after each change to the cluster, such as the loss of a host.
 const PUTS_PER_PHASE: usize = 12;
 const PUT_PAUSE: Duration = Duration::from_millis(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -99,8 +99,8 @@ async fn lose_hosts_and_grow(
     workload: &Workload,
 ) -> Result<()> {
     workload.verify_puts_and_reads("three hosts").await?;
-    // The wiped host is not the last to be killed, so the reads after the next kill depend on its
-    // rebuilt shards.
+    // Another host is killed after the wiped one. Reads then succeed only if the wiped host's
+    // shards were rebuilt.
     for host in 1..=INITIAL_HOST_COUNT {
         kill_and_check(hosts, metadata, workload, host).await?;
         if host == WIPED_HOST {
@@ -147,7 +147,8 @@ async fn kill_and_check(
         .await
 }
 
-/// Waits until nothing is left to repair or move, and returns the summary of the cluster's health.
+/// Waits until repair and rebalancing have finished, and the cluster tolerates a node failure.
+/// Returns the summary of the health report.
 async fn wait_until_healthy(metadata: &Metadata) -> Result<String> {
     let check_health = async || {
         let health = Health::collect(metadata, HealthTimeLimits::for_monitoring_check()).await?;
@@ -220,8 +221,8 @@ impl Workload {
         live_clients[request_number as usize % live_clients.len()]
     }
 
-    /// Stores objects until one cannot be stored. A PUT is retried, since its gateway may just have
-    /// been killed.
+    /// Stores objects forever, and returns only if a PUT keeps failing. Failed PUTs are retried,
+    /// since their gateway may just have been killed.
     async fn store_until_failure(&self) -> Result<()> {
         for (object_number, size) in (0..).zip(OBJECT_SIZES.into_iter().cycle()) {
             let size = if object_number % LARGE_OBJECT_INTERVAL == 0 {

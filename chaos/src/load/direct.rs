@@ -1,9 +1,10 @@
-//! A client for direct reads, in which the nodes write the data straight into the client's memory.
-//! It checks two invariants from `docs/TESTING.md`: a read never returns wrong data (I3), and
-//! nothing writes to a buffer after its read has returned or was cancelled (I14).
+//! A client for direct reads, in which the storage nodes write the data straight into the client's
+//! memory. It checks two invariants from `docs/TESTING.md`. A read never returns wrong data (I3).
+//! Nothing writes to a buffer after its read has returned or was cancelled (I14).
 //!
-//! After each read, the buffer is filled with `CANARY_BYTE` and left unused for seconds, which is longer
-//! than most injected pauses of a node. The buffer must be unchanged when it is reused.
+//! After each read, the buffer is filled with `CANARY_BYTE` and left unused for several seconds.
+//! That outlasts most injected node pauses, so a late write from a paused node would show. The
+//! buffer must be unchanged when it is reused.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::violation::Violation;
@@ -31,17 +32,17 @@ const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
 /// One read in five is cancelled, after a random delay in this range.
 const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of reads that `prepare` makes while waiting for one to be served directly. On a
-/// loaded machine, even healthy nodes can respond late, and the gateway then sends the data itself.
+/// Maximum number of reads that `prepare` makes until one is served directly. On a loaded machine,
+/// even healthy nodes can respond late, and the gateway then sends the data itself.
 const FIRST_READ_ATTEMPTS: u64 = 6;
 
 pub struct DirectReader {
     client: Client,
     endpoint: String,
     rng: StdRng,
-    /// Buffers filled with `CANARY_BYTE`, least recently used first. They take up the client's whole
-    /// buffer pool, so after a cancelled read, the only memory that can be allocated is that read's
-    /// buffer.
+    /// Buffers filled with `CANARY_BYTE`, least recently used first. They take up the client's
+    /// whole buffer pool. After a cancelled read, a new allocation must therefore return that
+    /// read's memory.
     buffers: VecDeque<Buffer>,
     report: DirectReport,
 }
@@ -56,8 +57,8 @@ pub struct DirectReport {
 }
 
 impl DirectReader {
-    /// Connects to a gateway's native endpoint and stores the objects. Fails unless one of the
-    /// first reads is direct.
+    /// Connects to a gateway's native-protocol endpoint, and stores the test objects. Then reads
+    /// them until one read is served directly, and fails if none is.
     pub async fn prepare(endpoint: &str, seed: u64) -> Result<Self> {
         let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
         config.endpoints = vec![endpoint.parse()?];
@@ -72,8 +73,8 @@ impl DirectReader {
         put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
         for attempt in 0_u64.. {
             let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
-            // Rotate through the objects, because the gateway caches an object once it has sent it
-            // twice.
+            // Rotate through the objects. Once the gateway has sent an object twice, it serves that
+            // object from its cache instead of directly.
             let key = (attempt % OBJECT_COUNT).to_string();
             let (_, result) = client.get_object(BUCKET, &key, buffer, &options).await;
             let served = result?.served;

@@ -1,10 +1,11 @@
-//! Runs operations against one gateway, over HTTP or RDMA, and classifies their outcomes.
+//! Runs operations against one gateway, over HTTP or the native (RDMA) protocol, and classifies
+//! their outcomes.
 //!
 //! Requests are never retried, so each outcome belongs to exactly one request.
 //!
 //! Each object version is generated from a `Value`, a unique number that determines its content. A
-//! read identifies the `Value` by the returned ETag, and then compares the returned bytes with that
-//! content.
+//! read uses the returned ETag to look up the `Value`, and then compares the returned bytes with
+//! that value's content.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::history::{Condition, Outcome};
@@ -31,7 +32,8 @@ pub const PART_BYTES: usize = 5 << 20;
 pub struct Endpoint {
     /// Display name.
     pub name: String,
-    /// The object versions sent so far, shared by all endpoints of the run.
+    /// The object versions that all clients of the run have tried to store so far. Reads look up
+    /// their ETags here.
     pub version_registry: VersionRegistry,
     /// The versioned bucket, accessed through the same gateway over HTTP.
     pub versioned_bucket: Option<VersionedBucketClient>,
@@ -131,8 +133,8 @@ impl Endpoint {
         Ok(PutItem::new(key, buffer.freeze()).with_options(options))
     }
 
-    /// Uploads a value in two parts. Calls `before_complete` just before sending
-    /// CompleteMultipartUpload.
+    /// Stores a value with a multipart upload of two parts. Calls `before_complete` just before
+    /// sending CompleteMultipartUpload.
     pub async fn put_multipart(
         &self,
         key: &str,

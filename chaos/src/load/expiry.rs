@@ -1,5 +1,5 @@
-//! Workload for objects that a lifecycle rule expires after one day, which the simulator shortens
-//! to `LIFECYCLE_DAY`.
+//! Workload for objects that a lifecycle rule expires after one day. It runs in the cluster
+//! simulator, which shortens a day to `LIFECYCLE_DAY`.
 
 use crate::cluster;
 use crate::load::endpoint::BUCKET;
@@ -15,10 +15,9 @@ use tokio::time::{sleep, timeout};
 /// Length of a lifecycle day in simulated clusters.
 pub const LIFECYCLE_DAY: Duration = Duration::from_secs(1);
 pub const EXPIRING_KEY_PREFIX: &str = "expiring/";
-/// Number of expiring keys.
 pub const KEY_COUNT: u32 = 6;
 /// Timeout of the `SetTime` command that `advance_days` sends to the metadata service. A lost
-/// command is harmless: another is sent after the next `LIFECYCLE_DAY`.
+/// command is harmless, because another is sent one `LIFECYCLE_DAY` later.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
@@ -26,9 +25,9 @@ pub fn keys() -> impl Iterator<Item = String> {
     (0..KEY_COUNT).map(|number| format!("{EXPIRING_KEY_PREFIX}{number}"))
 }
 
-/// Returns the keys to write today: even-numbered and odd-numbered keys on alternate days. Each key
-/// thus has a day without writes, during which its object becomes due to expire. When that day
-/// ends, the expiration races with new writes.
+/// Returns the keys to write during the current `LIFECYCLE_DAY`. Even-numbered and odd-numbered
+/// keys are written on alternate days. Each key thus has a day without writes, during which its
+/// object becomes due to expire. When that day ends, the expiration races with new writes.
 pub fn todays_keys() -> Vec<String> {
     let day = now_ms() / LIFECYCLE_DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
@@ -41,8 +40,9 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Updates the time stored in the cluster's metadata at the start of each `LIFECYCLE_DAY`. The metadata
-/// leader updates that time only twice a minute, which is too seldom for days this short.
+/// Lifecycle rules use the time that is stored in the cluster's metadata. This task updates that
+/// time at the start of each `LIFECYCLE_DAY`. The metadata leader does so only twice a minute,
+/// which is too seldom for days this short.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = LIFECYCLE_DAY.as_millis() as u64;
     loop {
@@ -65,9 +65,10 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the expirations that may have happened, as history records with an unknown outcome. With
-/// correct gateway clocks, an object can expire no earlier than one `LIFECYCLE_DAY` after it was stored. With
-/// skewed clocks, it can expire at any time after it was stored.
+/// Returns the expirations that may have happened, as history records with an unknown outcome.
+///
+/// If the gateways' clocks are correct, an object can expire no earlier than one `LIFECYCLE_DAY`
+/// after it was stored. With skewed clocks, it can expire at any time after it was stored.
 pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
     let min_age = if are_clocks_correct {
         LIFECYCLE_DAY

@@ -2,9 +2,13 @@
 //! unique number that identifies an object version or a delete marker.
 //!
 //! Times are microseconds on a single clock. An operation's start is taken before the request is
-//! sent, and its end after the response has arrived. An indeterminate outcome is recorded as
-//! unknown, never as failed, because the operation may take effect at any time after it started, or
-//! never.
+//! sent, and its end after the response has arrived.
+//!
+//! If a client cannot tell whether an operation took effect, it records the outcome as unknown,
+//! never as failed. Such an operation may take effect at any time after it started, or never.
+//!
+//! Two test users exercise access control. The "guest" is repeatedly enabled and disabled. The
+//! "visitor" gets access to another user's bucket through a changing bucket policy.
 
 use crate::load::value::Value;
 use serde::{Deserialize, Serialize};
@@ -23,10 +27,9 @@ pub enum Condition {
 }
 
 /// The key prefixes (`0/` and `1/`) under which a bucket policy can grant access to the visitor.
-/// The visitor is the test user of the bucket policy workload.
 pub const SHARED_PREFIXES: [u8; 2] = [0, 1];
 
-/// An operation that the visitor (a test user) may be granted in another user's bucket.
+/// An operation that a bucket policy may allow the visitor. The number is one of `SHARED_PREFIXES`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VisitorOperation {
@@ -60,7 +63,7 @@ pub enum Action {
     Get,
     GetRange,
     Head,
-    /// List every key.
+    /// List every key of the unversioned bucket.
     List,
     /// A DELETE in a versioned bucket, which adds this delete marker.
     Mark(Value),
@@ -75,12 +78,11 @@ pub enum Action {
         bypass: bool,
     },
     /// A possible expiration of this version by a lifecycle rule. It takes effect only if the
-    /// version is still current. No client sends it: it is added to the history for the checkers.
+    /// version is still current. No client sends this action. The harness adds it to the history,
+    /// so that the checkers accept the object's disappearance.
     Expire(Value),
-    /// Enable the guest, so that it can access its own bucket. The guest is the test user of the
-    /// permission workload.
+    /// Enable the guest, so that it can access its own bucket.
     Allow,
-    /// Revoke the guest's access.
     Forbid,
     /// The guest attempts a read in its bucket.
     Use,
@@ -88,7 +90,7 @@ pub enum Action {
     Share(Vec<VisitorOperation>),
     /// The visitor attempts this operation.
     Visit(VisitorOperation),
-    /// List all keys of the versioned bucket.
+    /// List the latest version of every key in the versioned bucket.
     ListLatest,
     /// List every version of every key.
     ListVersions,
@@ -166,8 +168,8 @@ impl Action {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedVersion {
     pub key: String,
-    /// The listed version. It is [`Value::default`] for a delete marker that cannot be identified
-    /// because its DELETE got no response.
+    /// The listed version, or [`Value::default`] for an unidentified delete marker. A marker cannot
+    /// be identified if the DELETE that added it got no response.
     pub version: Value,
     /// Whether the listing reported it as the latest version of its key.
     pub is_latest: bool,
@@ -219,8 +221,8 @@ pub struct Record {
     /// Name of the gateway and protocol used.
     #[serde(rename = "door")]
     pub endpoint: String,
-    /// The object key; empty for listings. For permission actions it holds the guest's name, and
-    /// for bucket policy actions the bucket's name.
+    /// The object key, or empty for listings. For the guest's actions, this holds the guest's name.
+    /// For the visitor's actions and bucket policy changes, it holds the bucket's name.
     pub key: String,
     pub action: Action,
     /// Time just before the request was sent, in µs.

@@ -1,8 +1,8 @@
-//! Permission workload. An admin client repeatedly revokes and restores the access of a test user
-//! (the guest) to the guest's own bucket. Meanwhile the guest reads through every gateway.
+//! Permission workload. An admin client repeatedly disables and enables a test user (the guest).
+//! Meanwhile the guest reads from its own bucket through every gateway.
 //!
-//! A permission change with an unknown outcome may take effect much later, so the workload switches
-//! to a new guest after such a change.
+//! A change with an unknown outcome may take effect much later, which leaves the guest's state
+//! uncertain. After such a change, the workload therefore switches to a new guest.
 
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record};

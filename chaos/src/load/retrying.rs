@@ -33,7 +33,8 @@ impl ClientStats {
     }
 }
 
-/// Issues requests until `stop_signal` is set.
+/// Sends random requests until `stop_signal` is set. Retries each request until it succeeds or
+/// `RETRY_TIMEOUT` expires.
 pub async fn run(mut worker: WorkloadClient, stop_signal: watch::Receiver<bool>) -> ClientStats {
     let mut stats = ClientStats::default();
     while !*stop_signal.borrow() {

@@ -1,13 +1,14 @@
-//! Registry of all object versions that the clients of a run have sent, with their ETags and
-//! version ids. Each version is identified by a `Value`, a unique number that determines its
-//! content.
+//! Registry of all object versions that the clients of a test run have tried to store, with their
+//! ETags and S3 version ids. Each version is identified by a `Value`, a unique number that
+//! determines its content.
 
 use crate::load::value::Value;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tenfour_client::native::{ETag, parse_etag};
 
-/// Maps the ETag of every version sent to its key and value, and each value back to its ETag.
+/// Maps each version's ETag to its object key and `Value`, and each `Value` back to its ETag.
+/// Clones share the same state.
 #[derive(Clone, Default)]
 pub struct VersionRegistry(Arc<Mutex<RegistryState>>);
 
@@ -20,7 +21,8 @@ struct RegistryState {
 }
 
 impl VersionRegistry {
-    /// Registers a version. Must be called before the version is sent.
+    /// Registers a version. Call this before sending its PUT, since a concurrent read may return
+    /// the version at any time afterwards.
     pub fn register(&self, key: &str, value: Value, etag: String) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state
@@ -76,8 +78,8 @@ impl VersionRegistry {
             .and_then(|etag| parse_etag(etag))
     }
 
-    /// Returns the value that was written to `key` with this ETag and size, or a description of the
-    /// mismatch.
+    /// Returns the value that was written to `key` with this ETag and size. If there is none, the
+    /// error describes the mismatch.
     pub fn identify_version(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match state.key_and_value_by_etag.get(&etag.to_string()) {

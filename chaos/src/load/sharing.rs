@@ -1,9 +1,9 @@
-//! Bucket policy workload. An admin client repeatedly changes which operations the bucket policy
-//! allows to a second user (the visitor). Meanwhile the visitor attempts all operations through
-//! every gateway.
+//! Bucket policy workload. An admin client repeatedly changes which operations a bucket policy
+//! allows to a test user (the visitor). Meanwhile the visitor attempts all operations through every
+//! gateway.
 //!
-//! A policy change with an unknown outcome may take effect much later, so the workload switches to
-//! a new bucket after such a change.
+//! A policy change with an unknown outcome may take effect much later, which leaves the bucket's
+//! policy uncertain. After such a change, the workload therefore switches to a new bucket.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
@@ -89,10 +89,11 @@ fn s3_client(
     .ok()
 }
 
-/// Builds a policy that allows the visitor exactly the operations in `allowed_operations`. By
-/// default the policy has one Allow per operation. With `use_deny_statements`, it has a blanket
-/// Allow, and one Deny for each operation that is not allowed. Returns `None` if there would be no
-/// statements.
+/// Builds a policy that allows the visitor exactly `allowed_operations`. Returns `None` if the
+/// policy would have no statements.
+///
+/// By default, the policy has one Allow statement per operation. With `use_deny_statements`, it
+/// allows everything, and has one Deny statement for each forbidden operation.
 pub fn build_policy(
     bucket: &str,
     allowed_operations: &[VisitorOperation],
@@ -196,11 +197,11 @@ impl AdminClient<'_> {
         )
     }
 
-    /// Creates a bucket owned by root, with an object under each prefix. Returns whether that
-    /// succeeded.
+    /// Creates a bucket owned by the root user, with one object under each of `SHARED_PREFIXES`.
+    /// Returns whether that succeeded.
     ///
-    /// The objects must exist: for a missing key, S3 returns `AccessDenied` to a user without list
-    /// permission, even if the policy allows the GET.
+    /// The objects must exist, because the visitor has no list permission. S3 would return
+    /// `AccessDenied` for a missing key, even if the policy allowed the GET.
     async fn create_bucket_with_objects(&mut self, bucket_number: u32) -> bool {
         let Some(s3) = s3_client(
             self.random_gateway_address(),
@@ -219,7 +220,8 @@ impl AdminClient<'_> {
         matches!(timeout(REQUEST_TIMEOUT, create_and_fill).await, Ok(Ok(())))
     }
 
-    /// Replaces or deletes the bucket's policy. Returns whether the change was acknowledged.
+    /// Gives the bucket a new random policy, or deletes the policy if the new one would be empty.
+    /// Returns whether the change was acknowledged.
     async fn change_policy(&mut self, bucket_number: u32) -> bool {
         let allowed_operations: Vec<VisitorOperation> = VisitorOperation::ALL
             .into_iter()

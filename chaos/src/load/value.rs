@@ -1,8 +1,9 @@
-//! The values that the workload writes. A value is a 64-bit number that encodes the client id, a
-//! sequence number and the object's length. That number determines all bytes of the object.
+//! The values that the workload writes. A value is a 64-bit number that encodes the writing
+//! client's id, a sequence number and the object's length. The value determines all bytes of the
+//! object, so the ETag can be computed before the object is sent.
 //!
-//! The first eight bytes of an object are the number itself, so the object can be verified without
-//! any other information. The object's ETag can be computed before the object is sent.
+//! The first eight bytes of an object are the value itself, so the object can be verified without
+//! any other information.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use md5::{Digest, Md5};
@@ -10,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write;
 use tenfour_client::Pattern;
 
-/// Minimum object size: just enough for the eight bytes of the number.
+/// Minimum object size: just enough to hold the value itself.
 pub const OBJECT_BYTES_MIN: u64 = 8;
-/// Width of the length field, in the lowest bits of the number.
+/// Width of the length field, in the lowest bits of a value.
 const LENGTH_BITS: u32 = 24;
 /// Width of the sequence field, which lies between the length and the client id.
 const SEQUENCE_BITS: u32 = 28;
@@ -37,8 +38,8 @@ impl Value {
         )
     }
 
-    /// Creates the delete marker with this client id and sequence number. A marker is a value of
-    /// length zero.
+    /// Creates the delete marker with this client id and sequence number. A delete marker is
+    /// represented as a value of length zero.
     pub fn delete_marker(client_id: u16, sequence_number: u32) -> Self {
         let value = Self::new(client_id, sequence_number, OBJECT_BYTES_MIN);
         Self(value.0 - OBJECT_BYTES_MIN)

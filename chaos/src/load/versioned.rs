@@ -1,8 +1,9 @@
-//! HTTP client for the versioned bucket, and the list of keys in that bucket that use Object Lock.
-//! A `Value` is a unique number that identifies an object version or a delete marker.
+//! HTTP client for the workload's versioned bucket. This module also defines that bucket's keys,
+//! some of which use Object Lock. A `Value` is a unique number that identifies an object version or
+//! a delete marker.
 //!
-//! Requests are never retried, and all bytes read are verified. A version's id is recorded when
-//! first seen, and must never change.
+//! Requests are never retried, and all bytes read are verified. A version's S3 version id is
+//! recorded when first seen, and must never change.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::history::{Condition, ListedVersion, Outcome};
@@ -174,8 +175,8 @@ impl VersionedBucketClient {
         }
     }
 
-    /// Reads the current object or the given version. A 405 response to a read of a delete marker
-    /// counts as observing that marker.
+    /// Reads the given version, or the current object if `version` is `None`. S3 responds with 405
+    /// if the requested version is a delete marker, which counts as observing that marker.
     pub async fn get(&self, key: &str, version: Option<Value>) -> Outcome {
         self.read_and_verify("GET", key, version).await
     }
@@ -357,7 +358,8 @@ impl VersionedBucketClient {
             .map_or_else(Outcome::Wrong, Outcome::ListedVersions)
     }
 
-    /// Parses the key and version from a listing element.
+    /// Parses one object or version entry of a listing. Returns its key, and the `Value` that its
+    /// ETag identifies.
     fn parse_entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
         let key = xml_text(entry, "Key").ok_or("a listed object has no Key")?;
         let etag = xml_text(entry, "ETag").map(|etag| etag.replace("&quot;", "\""));
@@ -371,9 +373,9 @@ impl VersionedBucketClient {
         ))
     }
 
-    /// Fetches all pages of a listing. Each pair in `pagination_params` is (XML element, query
-    /// parameter): the element's value in one response is sent as that parameter to get the next
-    /// page.
+    /// Fetches all pages of a listing. `pagination_params` pairs XML element names with query
+    /// parameter names. To request the next page, each element's text in the previous page is sent
+    /// as its parameter.
     async fn fetch_all_pages(
         &self,
         query: &[(&str, &str)],
@@ -459,7 +461,7 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
 }
 
 /// Classifies a read error by its HTTP status. `version` is the requested version, if any. A 404
-/// may lack an S3 error code, because HEAD responses have no body to carry one.
+/// may lack an S3 error code, because HEAD responses have no body.
 fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),

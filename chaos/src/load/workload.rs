@@ -1,4 +1,4 @@
-//! The main workload: clients on every gateway endpoint contend for a few keys. Each client runs
+//! The main workload, in which clients of all gateways contend for a few keys. Each client runs
 //! random operations generated from its own seed. Every write stores a new `Value`, a unique number
 //! that identifies the object version and determines its content.
 
@@ -30,8 +30,8 @@ const WRITE_ONCE_KEY_COUNT: u32 = 8;
 const SMALL_OBJECT_BYTES: u64 = 4 << 10;
 /// Maximum object size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// Number of a key's most recent known versions from which an operation picks a version id. Older
-/// versions are read only at the end of the run.
+/// Operations pick a version id from this many of the key's newest versions. Older versions are
+/// read only at the end of the run.
 const RECENT_VERSION_COUNT: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -120,8 +120,9 @@ impl WorkloadClient {
         self
     }
 
-    /// Sends batch requests through `endpoint`, a native-protocol (RDMA) connection to the same
-    /// gateway. Over HTTP, the SDK would split each batch into single requests.
+    /// Makes this client send its batch requests through `endpoint`, which should be a
+    /// native-protocol (RDMA) connection to the same gateway. Over HTTP, the client library would
+    /// split each batch into single requests.
     pub fn with_batch_endpoint(mut self, endpoint: Endpoint) -> Self {
         self.batch_endpoint = endpoint;
         self
@@ -153,8 +154,8 @@ impl WorkloadClient {
         }
     }
 
-    /// Returns the action to use for a retry. A retried PUT or delete marker gets a new unique
-    /// value, so that the history shows which attempt took effect.
+    /// Returns the action to use for a retry. If the action adds an object version or a delete
+    /// marker, the retry gets a new `Value`. The history then shows which attempt took effect.
     pub(super) fn retry_action(&mut self, action: Action) -> Action {
         match action {
             Action::Put {
@@ -283,8 +284,8 @@ impl WorkloadClient {
         (key, action)
     }
 
-    /// Chooses an action for a locked key. Writes are rare, since the key's versions cannot be
-    /// deleted. Attempts to remove versions are frequent.
+    /// Chooses an action for a key that uses Object Lock. Writes are rare, since the key's versions
+    /// cannot be deleted. Attempts to remove versions are frequent.
     fn choose_locked_key_action(&mut self, key: &str) -> Action {
         match self.rng.random_range(0..100) {
             0..12 => self.put_version_action(Condition::None),
@@ -322,7 +323,8 @@ impl WorkloadClient {
         Value::delete_marker(self.client_id, self.last_sequence_number)
     }
 
-    /// Picks a version whose id is known, with a bias towards the newest.
+    /// Picks one of the key's versions whose S3 version id is known, with a bias towards the
+    /// newest.
     fn pick_version(&mut self, key: &str) -> Option<Value> {
         let version_ids = self.endpoint.version_registry.version_ids(key);
         let index_from_newest = if self.rng.random() {
@@ -337,7 +339,7 @@ impl WorkloadClient {
             .map(|(version, _)| *version)
     }
 
-    /// Returns a PUT of a new value that is small enough to share a stripe.
+    /// Returns a PUT of a new object that is small enough to share a stripe with other objects.
     pub fn small_put_action(&mut self, condition: Condition) -> Action {
         Action::Put {
             value: self.next_value(SMALL_OBJECT_BYTES),

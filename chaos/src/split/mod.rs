@@ -1,9 +1,13 @@
-//! `tenfour-chaos split`: splits a large metadata group in two under client load.
+//! `tenfour-chaos split`: splits a large metadata group in two under client load. A metadata group
+//! is a Raft group that stores the metadata of a subset of the objects.
 //!
 //! The test fills the group with synthetic objects (module `objects`), by writing them directly to
 //! the tables of the stopped replicas (module `tables`). It then restarts the cluster, starts
 //! clients that retry failed requests, and runs `tenfour admin split-group`. The module `progress`
 //! monitors the split, and `verify` checks that every object is in one of the two groups.
+//!
+//! `docs/TESTING.md` defines the invariant ids, such as I7 (availability) and I9 (process
+//! stability).
 
 mod objects;
 mod progress;
@@ -36,7 +40,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
 const NODE_AND_GATEWAY_COUNTS: (u32, u16) = (14, 2);
-/// Duration of the load before and after the split.
+/// How long the load runs before the split, and again after it.
 const LOAD_TIME_AROUND_SPLIT: Duration = Duration::from_secs(3);
 const SPLIT_TIMEOUT_BASE_AND_PER_OBJECT: (Duration, Duration) =
     (Duration::from_secs(300), Duration::from_micros(200));
@@ -156,7 +160,8 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     Ok(report.violations.len())
 }
 
-/// Bootstraps a cluster in `dir`, stops it, and writes the objects directly to its tables.
+/// Bootstraps a cluster in `dir` and stops it. Then writes the objects directly to the tables of
+/// its metadata replicas.
 async fn create_synthetic_objects(
     dir: &Path,
     options: &ClusterOptions,
@@ -171,7 +176,7 @@ async fn create_synthetic_objects(
     fill_task.await?
 }
 
-/// Runs the split under load, followed by the checks.
+/// Splits the metadata group under load, and then checks the invariants.
 async fn run_split(
     cluster: &Cluster,
     tenfour_binary: &Path,

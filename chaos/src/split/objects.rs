@@ -1,9 +1,14 @@
-//! Synthetic objects for filling a metadata group. Each object is empty, but its metadata is padded
-//! to the size that a real small object needs. That size includes the small object's share of its
-//! stripe's metadata row.
+//! Synthetic objects for filling a metadata group, which is a Raft group that stores object
+//! metadata.
+//!
+//! Each object is empty. Its metadata is padded to the size that a real small object needs. Small
+//! objects share a stripe, so that size includes a share of the stripe's metadata.
 //!
 //! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
 //! if its key belongs to another metadata group.
+//!
+//! Like a gateway, the test sends its commands under a metadata lease. A command's id consists of
+//! the lease id and a sequence number.
 
 use crate::cluster::{Cluster, create_bucket};
 use anyhow::{Context, Result, bail, ensure};
@@ -18,7 +23,7 @@ use tenfour_types::{
     ObjectKey, key_slot,
 };
 
-/// Bucket of the synthetic objects, separate from the workload's.
+/// Bucket of the synthetic objects. The test's clients use a different bucket.
 pub(super) const BUCKET: &str = "filled";
 /// MD5 of the empty string.
 const EMPTY_MD5: [u8; 16] = [
@@ -28,7 +33,6 @@ const EMPTY_MD5: [u8; 16] = [
 /// sent under the same metadata lease.
 const FIRST_COMMAND_SEQUENCE: u64 = 1 << 32;
 
-/// The set of synthetic objects.
 #[derive(Clone, Debug)]
 pub(super) struct SyntheticObjects {
     pub(super) bucket: BucketId,
@@ -36,8 +40,8 @@ pub(super) struct SyntheticObjects {
     pub(super) object_count: u64,
     /// One past the last object number.
     pub(super) end_number: u64,
-    /// The metadata group that owned each key slot before the split. Every object key hashes to one
-    /// key slot.
+    /// Every object key hashes to a key slot. This holds the metadata group that owned each slot
+    /// before the split.
     group_by_key_slot: Vec<MetaGroupId>,
     modified_ms: u64,
 }
@@ -57,8 +61,8 @@ pub(super) fn etag() -> ETag {
 
 impl SyntheticObjects {
     /// Creates the bucket, acquires a metadata lease, and commits the first object as a gateway
-    /// would. That commit registers the lease with the metadata group, so that the group accepts
-    /// the other objects.
+    /// would. That commit registers the lease with the metadata group. The group then accepts the
+    /// commands for the other objects, which use the same lease.
     pub(super) async fn create(cluster: &Cluster, object_count: u64) -> Result<Self> {
         let http_endpoint = cluster
             .http_endpoints
@@ -141,8 +145,9 @@ impl SyntheticObjects {
             checksums: Vec::new(),
             headers: Headers(vec![
                 header("content-type", "image/jpeg".to_owned()),
-                // This header pads the manifest by the extra space that a real small object needs:
-                // one extent, plus a tenth of a stripe's metadata row.
+                // This header pads the manifest (the object's metadata record). It stands for what
+                // a real small object would add: the location of its data, and a tenth of a
+                // stripe's metadata.
                 header(
                     "x-amz-meta-origin",
                     format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !object_number),
@@ -169,9 +174,10 @@ impl SyntheticObjects {
         })
     }
 
-    /// Builds a command that acknowledges the replies to the PUTs of all objects up to `last_object_number`.
-    /// The metadata group caches replies to deduplicate retries, and discards them once they are
-    /// acknowledged by such a watermark.
+    /// Builds a command that acknowledges the replies to all PUTs up to `last_object_number`.
+    ///
+    /// The metadata group caches replies to deduplicate retries. The command advances the lease's
+    /// watermark, the sequence number below which the group may discard them.
     pub(super) fn watermark_command(&self, last_object_number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
             commands_below: FIRST_COMMAND_SEQUENCE + last_object_number + 1,

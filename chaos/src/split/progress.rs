@@ -1,5 +1,5 @@
-//! Monitors the split of a metadata group: the duration of each phase, the replicas' resource
-//! usage, and the leaders that the test kills.
+//! Monitors the split of a metadata Raft group. Records the duration of each phase and the
+//! replicas' resource usage. If requested, also kills the group's leader during the split.
 
 use super::tables::replica_dirs;
 use crate::cluster::{Cluster, META_REPLICA_COUNT};
@@ -45,7 +45,8 @@ pub(super) fn phase_label(phase: SplitPhase) -> &'static str {
 
 impl SplitProgress {
     /// Polls until the split is complete. If `should_kill_leaders` is set, kills the group's leader
-    /// once during copying, and once while the moved rows are being removed (trimming).
+    /// twice: once while the group is being copied, and once while the moved rows are being
+    /// trimmed.
     pub(super) async fn monitor_until_complete(
         cluster: &Cluster,
         metadata: &Metadata,

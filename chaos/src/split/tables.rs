@@ -1,9 +1,9 @@
 //! Fills the tables of stopped metadata replicas directly, which is many times faster than going
 //! through the Raft log.
 //!
-//! The state machine applies the commands to one replica's tables, as if the last leader had
-//! committed them. The tables are then copied to the other replicas. At startup, each Raft log
-//! resumes from the tables' applied index, as it does after a snapshot.
+//! This module runs the Raft state machine on one replica's tables, as if the last leader had
+//! committed the commands. It then copies those tables to the other replicas. At startup, each Raft
+//! log resumes from the tables' applied index, as it does after a snapshot.
 
 use super::objects::SyntheticObjects;
 use crate::cluster::META_REPLICA_COUNT;
@@ -13,19 +13,20 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tenfour_metadata::server::bench::ObjectGroup;
 
-/// Number of PUT commands per batch. Each batch ends with a watermark command, which acknowledges
-/// the PUTs' replies. The metadata group can then discard the copies that it caches for
-/// deduplication.
+/// Number of PUT commands per batch.
+///
+/// A metadata group caches the reply to each command, to deduplicate retries. Each batch therefore
+/// ends with a watermark command, which lets the group discard the batch's replies.
 const PUTS_PER_BATCH: usize = 4096;
-/// Disk space per object, summed over all replicas. Includes the copy of the tables that splitting
-/// the metadata group makes, and headroom for compaction.
+/// Disk space per object, summed over all replicas. Includes headroom for compaction, and for the
+/// copy of the tables that is made when the metadata group is split.
 const DISK_BYTES_PER_OBJECT: u64 = 1400;
 /// Disk space for everything other than the objects.
 const BASE_DISK_BYTES: u64 = 4 << 30;
 const PROGRESS_REPORT_COUNT: u64 = 10;
-/// Directory of the change log, which records the rows that each Raft log entry changed, for
-/// incremental backups. It is removed after the tables are filled, so that the next backup is a
-/// full backup.
+/// Directory of the change log. Incremental backups use that log to find the rows that each Raft
+/// entry changed. The directory is removed after the tables are filled, so that the next backup is
+/// a full one.
 const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.

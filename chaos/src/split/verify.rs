@@ -1,6 +1,9 @@
-//! Verifies the objects after a metadata group has been split in two. Each object must be readable,
-//! and must be in exactly one of the two groups. That group's usage counter and listing must
-//! include it. `docs/TESTING.md` defines the invariant ids, such as I2.
+//! Verifies the test's synthetic objects after a metadata group (a Raft group that stores object
+//! metadata) has been split in two. Each object must be readable, and must be in exactly one of the
+//! two groups. That group's usage counter and listing must include it.
+//!
+//! `docs/TESTING.md` defines the invariants: no object is lost (I1), listings show what was
+//! acknowledged (I2), and a read returns exactly one version (I3).
 
 use super::objects::{BUCKET, SyntheticObjects, etag, object_key};
 use crate::checks::Violation;
@@ -14,7 +17,8 @@ use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListEntry, ListReq
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{MetaGroupId, key_slot};
 
-/// Number of evenly spaced objects that are checked with HEAD.
+/// Number of objects to check with HEAD. The objects are numbered, and the sample is spread evenly
+/// over their numbers.
 const HEAD_SAMPLE_COUNT: u64 = 1000;
 /// Number of prefixes to check with LIST. Each prefix is a key without its last two digits, so it
 /// covers 100 object numbers.

@@ -1,4 +1,8 @@
-//! Tests that the disk checker finds intact, damaged, missing and orphaned shards on real disks.
+//! Tests that the disk checker finds intact, damaged, missing and orphaned shards in real segment
+//! files. The checker compares the disks with the stripe table, which holds the metadata of all
+//! stripes. A shard is orphaned if its stripe is not in that table.
+//!
+//! Each shard is stored as one record in a segment file. The first record starts at offset 8192.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -194,9 +198,8 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
 fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
     let (dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
     store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
-    // Each shard is stored as one record in a segment file. Copy the second record's header into
-    // the first record's payload. The checker must not mistake the copied header for the start of a
-    // record.
+    // Copy the second record's header into the first record's payload. The checker must not mistake
+    // the copied header for the start of a record.
     let segment_path = dir.path().join("node-05/target/segment-00000000");
     let (mut bytes, second_record_offset) = (
         std::fs::read(&segment_path).unwrap(),

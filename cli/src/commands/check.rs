@@ -17,8 +17,8 @@ use tenfour_types::{NodeId, Scaled};
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Timeout for a check that runs through a gateway. It exceeds `CHECK_TIMEOUT`, so that the gateway
-/// can report that its own check timed out.
+/// Timeout for a check that is sent to a gateway and runs there. It exceeds `CHECK_TIMEOUT`, so
+/// that the gateway has time to report that its own check timed out.
 pub const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_millis(9_700);
 
 /// Number of further failures that the cluster must tolerate.
@@ -42,8 +42,8 @@ pub async fn run(session: &Session, required_tolerance: RequiredTolerance) -> Re
     outcome.map(drop).map_err(|_| CheckFailed.into())
 }
 
-/// Formats a check's outcome (a summary on success, the problems on failure) as an output line and
-/// as JSON.
+/// Formats the result of a check as an output line and as JSON. `outcome` holds a summary on
+/// success, and the problems on failure.
 pub fn format_outcome(outcome: &Result<String>) -> (String, Value) {
     let (label, text) = match outcome {
         Ok(summary) => ("OK", summary.clone()),
@@ -127,9 +127,9 @@ fn evaluate_health(health: &Health, required_tolerance: RequiredTolerance) -> Re
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
-        // All metadata replicas are up, yet none may fail. The cluster therefore has fewer than
-        // three replicas, as on a single host. Accept this unless the check requires tolerance of
-        // node failures.
+        // If all metadata replicas are up to date and yet none may fail, the cluster has fewer than
+        // three, as on a single host. Accept this unless the check requires tolerance of node
+        // failures.
         Some(0)
             if required_tolerance.node_failures == 0 && health.are_all_replicas_up_to_date() => {}
         Some(0) => {
@@ -209,7 +209,8 @@ mod tests {
     use tenfour_types::shard_service::DiskStatus;
     use tenfour_types::{DiskId, LeaseId, MetaGroupId};
 
-    /// Assigns disks to nodes round-robin; the first `down_node_count` nodes are down.
+    /// Builds a cluster whose disks are assigned to nodes round-robin. The first `down_node_count`
+    /// nodes are down.
     fn build_cluster_status(
         node_count: u32,
         disk_count: u32,

@@ -44,8 +44,8 @@ pub struct NewArguments {
     /// Directory to create the files in.
     #[arg(id = "folder", value_name = "DIR", default_value = ".")]
     dir: PathBuf,
-    /// Host names as printed by `hostname`, or IP addresses: a,b,c or 'storage-{1...14}.lan'. May be
-    /// repeated. Each host runs a node.
+    /// Host names as printed by `hostname`, or IP addresses, such as a,b,c or
+    /// 'storage-{1...14}.lan'. May be repeated. Each host runs a storage node.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
     hosts: Vec<String>,
     /// Disk directories on each host: /data or '/mnt/nvme{0...3}n1'. May be repeated.
@@ -66,7 +66,7 @@ pub struct NewArguments {
     json: bool,
 }
 
-/// Options of `tenfour config check_config`.
+/// Options of `tenfour config check`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CheckArguments {
     /// The configuration file to check.
@@ -76,8 +76,8 @@ pub struct CheckArguments {
     /// /etc/tenfour.
     #[arg(long)]
     local: bool,
-    /// Name of this machine's host entry in a shared file; implies --local [default: this
-    /// machine's host name].
+    /// Name under which this machine is listed in a shared file [default: its host name]. Implies
+    /// --local.
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
     /// Print the processes as JSON.
@@ -85,7 +85,7 @@ pub struct CheckArguments {
     json: bool,
 }
 
-/// Options of `tenfour config show_options`.
+/// Options of `tenfour config show`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ShowArguments {
     /// The process whose options are shown.
@@ -268,8 +268,8 @@ fn expand_name_patterns(patterns: &[String]) -> Result<Vec<String>> {
 }
 
 fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
-    // A configuration without nodes stores no data. Use the maximum tolerance, to suppress the
-    // warning about node and disk failures.
+    // A configuration without nodes stores no data, so it needs no warning about node and disk
+    // failures. `Tolerance::MAX` suppresses that warning.
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
     } else {
@@ -328,7 +328,8 @@ fn parse_options(role: &str, options: Table) -> Result<Box<dyn Validate>> {
 }
 
 /// Validates the options that `load_options` returns for each process. Also checks for duplicate
-/// ids, and for port conflicts between the processes of a host. Returns a summary of each process.
+/// process or disk ids, and for port conflicts between the processes of a host. Returns a summary
+/// of each process.
 fn validate_hosts(
     shared_config: &SharedConfig,
     load_options: impl Fn(&Host, &'static str) -> Result<Table>,
@@ -495,7 +496,7 @@ fn show_options(arguments: &ShowArguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns a process's options as it would load them, including defaults.
+/// Returns the options with which a process would run, including defaults.
 fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Table> {
     fn load<T: ProcessFile + Serialize>(file: &Path, host: Option<&str>) -> Result<Table> {
         Ok(Table::try_from(config::read_process_config::<T>(

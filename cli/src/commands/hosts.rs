@@ -9,8 +9,9 @@ use tenfour_placement::Node;
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint};
 use tenfour_types::NodeId;
 
-/// Host names by node id. They come from two sources: the configuration file that all hosts share,
-/// and the `[[host]]` sections that `tenfour join` stores in the cluster configuration.
+/// Host names by node id. The names come from the configuration file that all hosts share. For
+/// hosts added with `tenfour join`, they come from the `[[host]]` sections stored in the metadata
+/// service.
 pub struct HostNames(BTreeMap<NodeId, String>);
 
 impl HostNames {

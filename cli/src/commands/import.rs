@@ -31,16 +31,16 @@ pub enum ImportCommand {
     /// as soon as this command returns.
     ///
     /// Run the command again to change the rate limits of a running import. Once the copy is done,
-    /// running the command again retries the keys that failed. It also copies new versions, tags
-    /// and Object Lock settings from the source.
+    /// running the command again retries the keys that failed. Such a rerun also copies any new
+    /// versions, tags and Object Lock settings from the source.
     Start(Box<StartArguments>),
     /// Show the progress of imports.
     Status {
         /// Show only this bucket.
         #[arg(long, value_parser = BucketName::new)]
         bucket: Option<BucketName>,
-        /// Keep showing the progress until the copy is done. Exits with status 1 if the copy is
-        /// incomplete.
+        /// Keep showing the progress until copying has ended. Exits with status 1 if anything could
+        /// not be copied.
         #[arg(long)]
         wait: bool,
     },
@@ -64,10 +64,11 @@ pub enum ImportCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Detach the bucket from its source now. Copied objects stay; objects that have not been
+    /// Detach the bucket from its source now. Copied objects stay. Objects that have not been
     /// copied yet are no longer accessible through the bucket.
     ///
-    /// The bucket keeps recording deletions, so that a later import does not restore deleted keys.
+    /// The bucket keeps recording which keys clients delete, so that a later import does not bring
+    /// those keys back.
     Cancel {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]

@@ -1,5 +1,5 @@
-//! `tenfour remote`: manages remotes, the external S3 endpoints that buckets are imported from or
-//! replicated to.
+//! The `tenfour remote` commands. A remote is an external S3 endpoint that buckets are imported
+//! from or replicated to.
 
 use super::admin::MasterKeyArguments;
 use super::session::{Session, noteln, outln};
@@ -14,8 +14,8 @@ use tenfour_types::level::REMOTE_STORES_LEVEL;
 /// Subcommands of `tenfour remote`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum RemoteCommand {
-    /// Add an S3 endpoint. The credentials are verified with a request to the endpoint, and stored
-    /// encrypted.
+    /// Add an S3 endpoint as a remote. Verifies the credentials with a request to the endpoint, and
+    /// stores them encrypted.
     Add(Box<AddArguments>),
     /// List the remotes, and the buckets that use them.
     List,
@@ -26,7 +26,7 @@ pub enum RemoteCommand {
     },
 }
 
-/// Options of `tenfour remote add_remote`.
+/// Options for adding a remote.
 #[derive(clap::Args, Clone, Debug)]
 pub struct AddArguments {
     /// Name of the remote: lower-case letters, digits and `-`.
@@ -37,8 +37,8 @@ pub struct AddArguments {
     /// Access key for the remote endpoint.
     #[arg(long, value_name = "KEY")]
     access_key: String,
-    /// Secret key for the remote endpoint. Prefer the environment variable, since `ps` shows
-    /// command-line options to all users.
+    /// Secret key for the remote endpoint. Prefer the environment variable, because other users can
+    /// see command-line options in `ps`.
     #[arg(
         long,
         value_name = "SECRET",

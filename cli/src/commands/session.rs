@@ -1,9 +1,11 @@
-//! The execution context of `status`, `top` and the `admin` commands: access to the cluster, and a
-//! destination for their output.
+//! A session is the execution context of a command such as `status`, `top` or `admin`. It gives the
+//! command access to the cluster, and receives its output.
 //!
-//! A command runs either in the operator's process, with the cluster key, or inside a gateway, on
-//! behalf of an admin API caller. A command must therefore use only its session to print and to
-//! access local resources.
+//! A command runs in one of two places:
+//! - the operator's process, which authenticates with the cluster key;
+//! - a gateway, on behalf of an admin API caller.
+//!
+//! To work in both, a command must print and access local resources only through its session.
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
@@ -29,8 +31,8 @@ use tokio::sync::OnceCell;
 
 /// Minimum interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Buffer pool size of a temporary gateway started for one command: enough to copy several stripes
-/// at once.
+/// Buffer pool size of a temporary gateway that is started for one command. It is large enough to
+/// copy several stripes at once.
 const TEMPORARY_GATEWAY_POOL_BYTES: usize = 128 << 20;
 
 /// Like `println!`, but writes to a session's output.
@@ -83,7 +85,7 @@ impl Session {
         self.0.output.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds lines to the text output.
+    /// Sends `text` as output. Also keeps its lines, for the default JSON result.
     pub fn print(&self, text: impl Into<String>) {
         let text = text.into();
         self.lock_output()
@@ -114,8 +116,8 @@ impl Session {
         }
     }
 
-    /// Sets the output of `--json`. If a command does not call this, its JSON output lists its text
-    /// lines under `messages`.
+    /// Sets the result that `--json` prints. If a command does not call this, the default result
+    /// lists its text lines under `messages`.
     pub fn set_result(&self, result: Value) {
         self.lock_output().has_json_result = true;
         (self.0.event_sink)(CommandEvent::Result(result));
@@ -194,9 +196,11 @@ impl Session {
         self.0.metadata.get_or_try_init(open_client).await.cloned()
     }
 
-    /// Returns the master keys and the external key management services. Inside a gateway, returns
-    /// that gateway's own. Otherwise reads them from this host's gateway configuration, and
-    /// `master_key_file` overrides the configured master keys.
+    /// Returns the configuration of the master keys and of external key management services.
+    ///
+    /// Inside a gateway, this is the gateway's own configuration. Otherwise it is read from this
+    /// host's gateway configuration file. In that case `master_key_file`, if given, replaces the
+    /// configured master key file.
     pub fn keys_config(&self, master_key_file: Option<&Path>) -> Result<KeysConfig> {
         let cluster = match &self.0.access {
             ClusterAccess::Direct(cluster) => cluster,
@@ -244,8 +248,8 @@ impl Session {
         .await
     }
 
-    /// Returns the counters of the gateway that runs the command, or the totals over all gateways
-    /// of a `tenfour up` cluster.
+    /// Inside a gateway, returns that gateway's counters. For a `tenfour up` cluster, returns the
+    /// totals over all its gateways. Otherwise returns `None`.
     pub async fn counters(&self) -> Result<Option<Counters>> {
         Ok(match (&self.0.access, self.local_cluster_dir()) {
             (ClusterAccess::Gateway(gateway_context, _), _) => {
@@ -280,8 +284,8 @@ impl Session {
         }
     }
 
-    /// Prompts the operator for a line of input. Inside a gateway there is no terminal, so this
-    /// fails, and the error tells the caller to pass `confirm_flag` instead.
+    /// Prompts the operator for a line of input. Fails inside a gateway, which has no terminal. The
+    /// error then tells the caller to pass `confirm_flag` instead.
     pub fn prompt(&self, question: &str, confirm_flag: &str) -> Result<String> {
         if self.is_in_gateway() {
             bail!("nothing was changed; to confirm, run the command again with {confirm_flag}");

@@ -38,9 +38,9 @@ pub struct StatusArguments {
     /// nodes and one metadata replica. Exits with status 1 if it cannot.
     #[arg(id = "check", long = "check", value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_nodes: Option<usize>,
-    /// Like --check, but for N more disks. A cluster with fewer than three metadata replicas cannot
-    /// lose one, but still passes if all of them are up. This exception does not apply if --check
-    /// is also given with N > 0.
+    /// Like --check, but for the loss of N more disks. A cluster with fewer than three metadata
+    /// replicas cannot tolerate losing one. It still passes if all its replicas are up, unless
+    /// --check is also given with N > 0.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
     /// Also show the gateways' internal counters, and the next free node and disk ids.
@@ -72,8 +72,9 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     let report = StatusReport::collect(&metadata, session).await?;
     let used_ids = UsedIds::fetch(&metadata).await?;
     report.print(session);
-    // Scripts written for earlier releases parse the counter tables in the output of `status
-    // --data`. Print the tables whenever such a script may be reading.
+    // Scripts written for earlier releases parse the counter tables in the output of `tenfour
+    // status --data DIR`. So print the tables for a local cluster whenever the output is not a
+    // terminal.
     let is_read_by_script = session.local_cluster_dir().is_some() && !stdout().is_terminal();
     if let Some(counters) = &report.counters
         && (arguments.verbose || is_read_by_script)
@@ -347,7 +348,8 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     session.print("");
 }
 
-/// Prints the gateways' counters since startup, by transport and by request-processing stage.
+/// Prints two tables of the gateways' counters since startup. One has a row per transport, the
+/// other a row per stage of request processing.
 fn print_counter_tables(session: &Session, counters: &Counters) {
     let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     session.print("");

@@ -31,22 +31,22 @@ pub struct UpArguments {
     /// the next free port].
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub console_listen: Option<ConsoleListen>,
-    /// Also serve S3 over RDMA, on this address and on a local socket. Additional gateways use
-    /// consecutive ports after this one.
+    /// Also serve S3 over RDMA, on this address and on a local shared-memory socket. Additional
+    /// gateways use consecutive ports after this one.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
-    /// Let the nodes write the data of large reads directly into the memory of RDMA clients,
-    /// bypassing the gateway. Each node then listens for clients on a free port at its own address,
-    /// and on a local socket.
+    /// For large reads, let the storage nodes write directly into the memory of RDMA clients,
+    /// bypassing the gateway. Each node then accepts clients on a free port and on a local socket.
     #[arg(long, requires = "rdma")]
     pub direct_reads: bool,
-    /// Serve S3 over TLS with this PEM certificate, followed by its intermediate certificates.
+    /// Serve S3 over TLS with the certificate in this PEM file. Any intermediate certificates must
+    /// follow it in the file.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     pub tls_certificate: Option<PathBuf>,
     /// The certificate's private key, in PEM.
     #[arg(long, value_name = "FILE", requires = "tls_certificate")]
     pub tls_key: Option<PathBuf>,
-    /// Number of node processes in a new cluster [default: 14].
+    /// Number of storage node processes, if the cluster is new [default: 14].
     #[arg(long, value_name = "N")]
     pub nodes: Option<u32>,
     /// Number of gateway processes.
@@ -55,11 +55,11 @@ pub struct UpArguments {
     /// Region of a new cluster [default: us-east-1].
     #[arg(long, value_name = "REGION")]
     pub region: Option<String>,
-    /// Base domain for virtual-hosted-style buckets, as in photos.localhost, or "" for none.
-    /// Path-style requests always work.
+    /// Base domain for virtual-hosted-style URLs, in which the bucket `photos` is at photos.DOMAIN.
+    /// Pass "" to disable them. Path-style requests always work.
     #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = parse_optional_domain)]
     pub domain: String,
-    /// Transport for shards.
+    /// Transport that carries shards between gateways and storage nodes.
     #[command(flatten)]
     pub fabric: FabricArguments,
     /// ETag algorithm: `md5` or `fast`. The `fast` algorithm costs no extra CPU time, but breaks
@@ -69,8 +69,8 @@ pub struct UpArguments {
     /// Erasure encoder: auto, cpu, gpu, or the name of a CPU encoder.
     #[arg(long, value_name = "CODEC", default_value = "auto")]
     pub codec: String,
-    /// Size of each gateway's cache for frequently read object data. 0 disables the cache; `auto`
-    /// is an eighth of the machine's or cgroup's memory. Memory is allocated as the cache fills
+    /// Size of each gateway's cache for frequently read object data. 0 disables the cache. `auto`
+    /// is an eighth of the memory of the machine or cgroup. Memory is allocated as the cache fills
     /// [default: `auto`, divided among the gateways].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_cache_size)]
     pub cache: Option<ByteSize>,
@@ -83,7 +83,7 @@ pub struct UpArguments {
     )]
     pub access_key: Option<String>,
     /// Secret key of a new cluster's root user; generated if omitted. Prefer the environment
-    /// variable, since `ps` shows options to all users.
+    /// variable, because other users can see command-line options in `ps`.
     #[arg(
         long,
         value_name = "SECRET",
@@ -91,8 +91,8 @@ pub struct UpArguments {
         hide_env_values = true
     )]
     pub secret_key: Option<String>,
-    /// Keep the cluster at this feature level, so that a downgrade remains possible; see
-    /// docs/operations/upgrading.md.
+    /// Do not raise the cluster's feature level above this one, so that a downgrade remains
+    /// possible. See docs/operations/upgrading.md.
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u16).range(1..=i64::from(Level::NEWEST.0)))]
     pub level: Option<u16>,
     /// Interval between metadata backups, such as 10min; 0 disables them.
@@ -108,8 +108,9 @@ pub struct UpArguments {
     /// can read them.
     #[arg(long)]
     pub sse_c_without_tls: bool,
-    /// Where the legacy Signature Version 2 is accepted: `off` (nowhere), `presigned` (in URLs and
-    /// forms), or `on` (also in headers, which git-annex and libs3 need).
+    /// Where the legacy Signature Version 2 is accepted. `off` rejects it everywhere. `presigned`
+    /// accepts it in URLs and POST forms. `on` also accepts it in headers, which git-annex and
+    /// libs3 need.
     #[arg(long, value_name = "WHERE", default_value_t = defaults::sigv2(), value_parser = ["off", "presigned", "on"])]
     pub sigv2: String,
     /// File with `[[events]]` sections that define targets for bucket notifications; see
@@ -120,15 +121,16 @@ pub struct UpArguments {
     /// docs/operations/encryption.md.
     #[arg(long, value_name = "FILE")]
     pub kms: Option<PathBuf>,
-    /// Write an audit log to this file: one JSON line per request, with requester, source address,
-    /// action and outcome. Additional gateways write their own files in the same directory.
+    /// Write an audit log to this file. Each request adds one JSON line with the requester, source
+    /// address, action and outcome. Additional gateways write their own files in the same
+    /// directory.
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
     /// File with the master key, which wraps the objects' encryption keys. If omitted, a master key
     /// is generated and stored in the cluster's directory.
     #[arg(long, value_name = "FILE")]
     pub master_key_file: Option<PathBuf>,
-    /// Size of the nodes' segment files.
+    /// Size of the segment files in which the nodes store shards.
     #[arg(long, value_name = "SIZE", default_value_t = defaults::segment(), hide = true)]
     pub segment: ByteSize,
     /// Exit when standard input is closed.
@@ -193,8 +195,8 @@ impl UpArguments {
         })
     }
 
-    /// Reads and validates the targets for bucket notifications. Makes their paths absolute,
-    /// because the gateway processes will open them.
+    /// Reads and validates the targets for bucket notifications. Makes the paths of their token
+    /// files absolute, because the gateway processes will open those files.
     fn read_notification_targets(&self) -> Result<Vec<EventsSection>> {
         let Some(file) = &self.events else {
             return Ok(Vec::new());
@@ -211,8 +213,8 @@ impl UpArguments {
         Ok(targets)
     }
 
-    /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because
-    /// certificate renewal may repoint them.
+    /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because a
+    /// certificate renewal may point them at new files.
     fn validate_tls_files(&self) -> Result<Option<TlsFiles>> {
         let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else {
             return Ok(None);

@@ -1,8 +1,9 @@
 //! The demo's independent verifier: a separate process that reads objects over S3 and compares
 //! every byte with the original.
 //!
-//! The verifier shares nothing with the writing process except a list of object keys. For each key,
-//! the list gives either the source file or the seed that generated the content.
+//! The verifier shares nothing with the process that wrote the objects, except a list of their
+//! keys. For each key, the list gives either the source file or the seed that generated the
+//! content.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -29,9 +30,8 @@ pub struct CompareArguments {
 /// The objects to verify, and the endpoint and credentials for reading them.
 #[derive(Serialize, Deserialize, Clone)]
 pub struct VerificationInput {
-    /// The S3 endpoint URL.
     pub endpoint: String,
-    /// The region to sign for.
+    /// The region for which requests are signed.
     pub region: String,
     pub bucket: String,
     pub access_key: String,

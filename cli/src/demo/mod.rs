@@ -1,4 +1,5 @@
-//! `tenfour demo`: stores objects, kills four nodes and reads everything back, checking each step.
+//! `tenfour demo`: stores objects, kills four storage nodes, and reads everything back. The result
+//! of each step is checked.
 
 pub mod compare;
 mod native_reads;
@@ -12,13 +13,14 @@ use tenfour_report::units::ByteSize;
 /// Options of `tenfour demo`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DemoArguments {
-    /// Files to store. By default, 256 MiB of data and 1,000 small objects are generated.
+    /// Files to store. By default, the demo generates one object of 256 MiB and 1,000 small
+    /// objects.
     #[arg(value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Generate only 8 MiB and 50 small objects, for slow machines.
+    /// Generate only one object of 8 MiB and 50 small objects, for slow machines.
     #[arg(long)]
     pub small: bool,
-    /// Transport for shards.
+    /// Transport that carries shards between the gateway and the storage nodes.
     #[command(flatten)]
     pub fabric: FabricArguments,
     /// Seed that determines which nodes are killed and what data is generated. If omitted, a seed

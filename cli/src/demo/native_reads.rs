@@ -1,6 +1,6 @@
-//! The demo step that uses tenfour's native (RDMA) protocol instead of HTTP. It reads a batch of
-//! small objects in one call. It also reads ranges of a large object with one-sided reads, in which
-//! the client copies directly from the gateway's memory.
+//! The demo step that uses tenfour's native RDMA protocol instead of HTTP. It reads a batch of
+//! small objects in one call. It then reads ranges of a large object with one-sided reads. In a
+//! one-sided read, the client copies directly from the gateway's memory.
 
 use super::compare::{Content, StoredObject, VerificationInput};
 use anyhow::{Context, Result, ensure};
@@ -13,8 +13,8 @@ const RANGE_BYTES: usize = 4096;
 const RANGE_COUNT: u64 = 1000;
 
 /// Reads and verifies generated objects over the gateway's shared-memory socket, and returns a
-/// summary. The first object is the large one, and is read in ranges through an object handle. All
-/// other objects are read as one batch.
+/// summary. The first of `objects` must be the large one, which is opened and read in ranges. The
+/// others are read as one batch.
 pub(super) async fn read_and_verify_objects(
     socket: &Path,
     verification_input: &VerificationInput,

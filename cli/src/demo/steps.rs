@@ -26,9 +26,8 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
 
-/// Number of nodes to kill: the maximum that the 10+4 code tolerates.
+/// Number of nodes to kill. It is the most that the 10+4 erasure code tolerates.
 const NODES_TO_KILL: usize = 4;
-/// Timeout for each wait in the demo.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of objects written concurrently.
 const UPLOAD_CONCURRENCY: usize = 16;
@@ -324,9 +323,9 @@ impl<'a> Demo<'a> {
         Ok(stripe_rows.iter().map(|row| row.id).collect())
     }
 
-    /// Waits until every shard is on its assigned node. If a node is too slow to store a shard, a
-    /// substitute node holds the shard until repair moves it. The substitute then has two shards of
-    /// one stripe, so killing four nodes could lose more than four shards.
+    /// Waits until every shard is on its assigned node. If that node is too slow, another node
+    /// stores the shard until repair moves it. That other node then has two shards of one stripe,
+    /// so killing four nodes could lose more than four shards.
     async fn wait_for_shards_on_assigned_nodes(&self) -> Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         loop {
@@ -348,7 +347,8 @@ impl<'a> Demo<'a> {
         }
     }
 
-    /// Waits until this process's gateway has reconnected to the restarted nodes.
+    /// Waits until `internal_gateway`, which runs in this process, has reconnected to the restarted
+    /// nodes.
     async fn wait_for_gateway_to_reconnect(&self) {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         while self.internal_gateway.responsive_node_count() < self.cluster.nodes.len()
@@ -388,7 +388,7 @@ impl<'a> Demo<'a> {
         Ok(victim_indexes)
     }
 
-    /// Drops the page cache, and verifies the objects in a separate process.
+    /// Tries to drop the page cache, then verifies the objects in a separate process.
     async fn read_back_and_verify(
         &mut self,
         check_label: &str,

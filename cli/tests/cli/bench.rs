@@ -1,5 +1,5 @@
-//! Runs the benchmarks as an operator would, and checks that they print their tables and read back
-//! what they stored.
+//! Runs `tenfour bench` as an operator would. Checks that the benchmarks print their tables and can
+//! read back the data that they stored.
 
 use crate::common::{TestCluster, TestDirectory, first_free_port, tenfour_binary};
 use std::path::Path;
@@ -300,9 +300,9 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     );
     let json_path_arg = json_path.display().to_string();
     // These sizes cover three cases:
-    // - only some images are small enough to share a stripe;
-    // - a tar shard of the data set needs several range requests;
-    // - a checkpoint's last part is short.
+    // - only some images are small enough to share a stripe with other objects;
+    // - a tar archive of images (a data set shard) needs several range requests;
+    // - a checkpoint's last part is shorter than the others.
     let data_set_args = [
         "--images",
         "150",
@@ -405,7 +405,8 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         }
     }
 
-    // Run the benchmark as for a third-party S3 endpoint, with only an address and credentials.
+    // Run the benchmark as if against a third-party S3 endpoint, with only an address and
+    // credentials.
     let Credentials {
         access_key,
         secret_key,

@@ -1,5 +1,5 @@
-//! End-to-end tests of whole clusters: S3 clients, two gateways, restarts, the demo and failed
-//! starts.
+//! End-to-end tests of whole clusters that `tenfour up` runs. They cover S3 clients, multiple
+//! gateways, restarts, the demo, and startup failures.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, find_python_tool, http_get, send_signal, tenfour_binary,
@@ -112,8 +112,8 @@ fn data_survives_restart() {
     // Earlier versions created the replica directory with mode 0755. The restart must make it
     // private.
     std::fs::set_permissions(&replica_dir, Permissions::from_mode(0o755)).expect("set permissions");
-    // Start with an outdated secret key in the environment, as would happen after `admin user
-    // rotate-secret`.
+    // Restart with an outdated secret key in the environment. That happens after the operator
+    // rotates root's secret key.
     let stale_env = [
         ("TENFOUR_ACCESS_KEY", &*credentials.access_key),
         ("TENFOUR_SECRET_KEY", "an-older-secret"),
@@ -363,8 +363,8 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         std::fs::read(temp_dir.path().join("back")).expect("failed to read the downloaded file")
             == Pattern::new(1, 20 << 20).to_bytes()
     );
-    // Also read the object with the Python library obstore. It uses rustls, which rejects a server
-    // certificate that is marked as a CA certificate.
+    // Also read the object with the Python library obstore. Its TLS library, rustls, is stricter:
+    // it rejects a server certificate that is marked as a CA certificate.
     let obstore_script = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
          options = {'root_certificate': Path('cert.pem').read_bytes()}; store = S3Store('work', \
          endpoint=sys.argv[1], region='us-east-1', client_options=options); assert \
@@ -605,7 +605,7 @@ fn exporter_reports_cluster_state() {
     };
     assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
     // If a node was slow, its shard was written to another node. That lowers the fault tolerance
-    // until repair moves the shard back.
+    // until repair moves the shard back, so poll the metric.
     let tolerance_wait_started_at = Instant::now();
     while metric_value("tenfour_nodes_that_may_be_lost") != Some(1.0) {
         assert!(
@@ -630,8 +630,8 @@ fn exporter_reports_cluster_state() {
         metric_value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"),
         Some(1.0)
     );
-    // Node 1 holds four of the first stripe's twelve 1 MiB shards. The metric includes them only
-    // after the node's next heartbeat.
+    // The first stripe has twelve shards of 1 MiB, and node 1 holds four of them. The metric
+    // includes them only after the node's next heartbeat.
     let usage_wait_started_at = Instant::now();
     while metric_value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}")
         < Some(f64::from(4 << 20))
@@ -659,8 +659,8 @@ fn exporter_reports_cluster_state() {
     );
 }
 
-/// Returns the exit status and standard output of `status --check`, and asserts that standard error
-/// is empty.
+/// Runs `tenfour status --check`, and returns its exit code and standard output. Asserts that
+/// standard error is empty.
 fn run_status_check(required_node_failures: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(tenfour_binary())
         .args(["status", "--check", required_node_failures])

@@ -1,5 +1,5 @@
-//! Test helpers that run real clusters from the built binary in a temporary directory, and stop
-//! them even if the test fails.
+//! Test helpers that run real clusters from the built binary, each in a temporary directory. A
+//! cluster is stopped even if its test fails.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -13,7 +13,8 @@ use tenfour_daemon::config::{self, Credentials};
 
 /// How long the helpers wait for a cluster to stop, or for a retried operation to succeed.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Allows only one cluster at a time: a cluster has 18 processes, and test machines are small.
+/// Allows only one cluster to run at a time, because a cluster has 18 processes and test machines
+/// are small.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 pub fn tenfour_binary() -> &'static str {
@@ -27,7 +28,7 @@ pub struct TestCluster {
     /// One S3 endpoint per gateway.
     pub endpoints: Vec<String>,
     supervisor: Child,
-    /// Kept open, because the cluster keeps writing to its standard output.
+    /// Kept open, because `tenfour up` keeps writing to its standard output.
     _stdout: BufReader<ChildStdout>,
 }
 
@@ -138,7 +139,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns the pids of the given storage nodes. Node number 5 is the process `node-05`.
+    /// Returns the pids of the given storage nodes. For example, node number 5 is the process named
+    /// `node-05`.
     pub fn node_pids(&self, node_numbers: &[u32]) -> Vec<u32> {
         node_numbers
             .iter()
@@ -146,8 +148,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns the pid of the process called `name`, such as `meta-1`, in a one-element list. The
-    /// list is empty if that process is not running.
+    /// Returns the pid of the process called `name`, such as `meta-1`. The returned list has one
+    /// element, or none if that process is not running.
     pub fn pids_by_name(&self, name: &str) -> Vec<u32> {
         let process_dir = self.data_dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
@@ -280,8 +282,8 @@ pub fn remove_dir_of_running_process(dir: &Path) {
     }
 }
 
-/// Retries `attempt` until it succeeds. Needed because requests can fail during a metadata leader
-/// election.
+/// Retries `attempt` until it succeeds, and panics after `WAIT_TIMEOUT`. Tests need this because
+/// requests can fail during a metadata leader election.
 pub async fn retry_until_success<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) -> T {
     let started_at = Instant::now();
     loop {
@@ -330,9 +332,9 @@ pub fn find_python_tool(name: &str) -> Option<PathBuf> {
     find_installed_tool(&format!("venv/bin/{name}"))
 }
 
-/// Returns the path of a tool that `./check` installs in Cargo's `target` directory. A missing tool
-/// causes a panic in CI. Outside CI, this function prints a message and returns `None`, so that the
-/// caller skips the test.
+/// Returns the path of a tool that `./check` installs in Cargo's `target` directory. If the tool is
+/// missing, panics in CI. Elsewhere, prints a message and returns `None`, so that the caller skips
+/// the test.
 pub fn find_installed_tool(relative_path: &str) -> Option<PathBuf> {
     let tool_path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target")

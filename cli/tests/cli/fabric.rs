@@ -1,5 +1,5 @@
-//! Tests how the transport (`--fabric`) between gateway and nodes is chosen, and how it is reported
-//! to operators and clients.
+//! Tests the transport between gateways and nodes, which `--fabric` selects. Covers how it is
+//! chosen, and how it is reported to operators and clients.
 
 use crate::common::{TestCluster, TestDirectory, block_on, find_python_tool, tenfour_binary};
 use std::process::Command;
@@ -102,8 +102,8 @@ fn unavailable_fabric_is_reported_before_startup() {
     );
 }
 
-/// Runs `plain_text.py`, which starts a cluster and searches for the plaintext of encrypted
-/// objects. The script captures traffic in its own network namespace, so this test requires root.
+/// Runs `plain_text.py`, which starts a cluster, stores encrypted objects, and searches for their
+/// plaintext. The script captures traffic in its own network namespace, so this test requires root.
 #[test]
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = find_python_tool("python") else {

@@ -1,5 +1,5 @@
-//! Tests what a PUT leaves behind when its gateway crashes, and that shards are flushed before a
-//! PUT is acknowledged.
+//! Tests what a PUT leaves behind when its gateway crashes. Also tests that shards are flushed
+//! before a PUT is acknowledged.
 
 use crate::common::{TestCluster, TestDirectory, block_on, tenfour_binary};
 use std::io::{BufRead, BufReader};
@@ -14,7 +14,8 @@ use tenfour_types::Shape;
 /// The object spans two stripes, so that a crash can occur between them.
 const OBJECT_BYTES: u64 = 11 << 20;
 
-/// An extra gateway process that crashes when it reaches a given failpoint.
+/// An extra gateway process that crashes at a given failpoint, which is a named point in the PUT
+/// code.
 struct CrashingGateway {
     child: Child,
     endpoint: String,
@@ -276,8 +277,8 @@ async fn has_new_content(
     }
 }
 
-/// Uses strace to check that each node that stores a shard calls `fdatasync` between the start of
-/// the PUT and its acknowledgement.
+/// Every node that stores a shard must call `fdatasync` after the PUT starts and before it is
+/// acknowledged. The test observes the calls with strace.
 #[test]
 fn flushes_of_all_shards_precede_the_response() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -357,9 +358,11 @@ fn wait_until_traced(pids: &[u32]) {
     std::thread::sleep(Duration::from_millis(300));
 }
 
-/// Counts the processes that completed an fdatasync between `started_at` and `responded_at`. Each
-/// log line has the form `thread time fdatasync(fd) = 0 <duration>`. The time is that of the call's
-/// start, except on a `resumed` line, where it is that of its end.
+/// Counts the processes that completed an fdatasync between `started_at` and `responded_at`.
+///
+/// Each log line has the form `THREAD_ID TIMESTAMP fdatasync(FD) = 0 <DURATION>`. The timestamp is
+/// the start of the call. On a line that strace marks as resumed, it is the end of the call
+/// instead.
 fn count_flushed_nodes(
     strace_log: &str,
     pids: &[u32],

@@ -1,5 +1,6 @@
-//! Fills disks of unequal size completely. Acknowledged objects must survive the loss of two nodes,
-//! and `tenfour status` and the metrics must agree on the cluster's health.
+//! Tests a cluster whose disks have unequal sizes, and writes until it is full. Acknowledged
+//! objects must survive the loss of two nodes. `tenfour status` and the metrics must agree on the
+//! cluster's health.
 
 use crate::common::{TestCluster, TestDirectory, block_on, http_get, send_signal, tenfour_binary};
 use std::fs::Permissions;
@@ -16,7 +17,8 @@ const CLIENT_COUNT: u64 = 3;
 const OBJECTS_PER_CLIENT_MAX: u64 = 400;
 /// A client stops writing once this many of its PUTs have been rejected for lack of space.
 const REJECTIONS_PER_CLIENT_MAX: usize = 3;
-/// Delay after a rejected PUT. It is long enough for the gateway to forget that a disk was full.
+/// Delay after a rejected PUT. The gateway avoids a full disk for a while, and this is long enough
+/// for it to try that disk again.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -142,7 +144,8 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         "{status:#}"
     );
     let check_output = run_status(&cluster, &["--check", "2"]);
-    // Garbage collection may have freed a little space since the last rejection.
+    // The check may pass, because garbage collection may have freed a little space since the last
+    // rejected PUT.
     assert!(
         check_output.starts_with("FAILED: disks are full") || check_output.starts_with("OK: "),
         "{check_output}"
@@ -161,7 +164,8 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         "free space that is confined to the three large disks must not count as usable: {status:#}"
     );
 
-    // Most cases pause nodes with large disks (12 to 14), since those hold the most shards.
+    // Simulate node losses with SIGSTOP. Most cases pause nodes with large disks (12 to 14),
+    // because those hold the most shards.
     for paused_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
         let pids = cluster.node_pids(paused_nodes);
         assert_eq!(pids.len(), paused_nodes.len());

@@ -16,7 +16,7 @@ use tenfour_daemon::config::{self, MetaFile, Plan};
 use tenfour_types::Shape;
 
 const OBJECT_COUNT: u64 = 200;
-/// Maximum ratio of bytes moved to the theoretical minimum.
+/// Maximum ratio of the bytes moved by rebalancing to the theoretical minimum.
 const MOVED_RATIO_MAX: f64 = 1.3;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -65,8 +65,8 @@ fn wait_until_settled(cluster: &TestCluster) -> serde_json::Value {
         let rebalancing = &status["rebalancing"];
         let is_settled = rebalancing["slots_moving"] == 0 && rebalancing["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
-            // A node samples its counters some time before it sends a heartbeat, so the next
-            // heartbeat may still carry old values. Wait for two heartbeats.
+            // Nodes report their counters in heartbeats. The next heartbeat may carry values that
+            // were sampled before rebalancing finished, so wait for two.
             wait_for_next_heartbeats(cluster);
             return wait_for_next_heartbeats(cluster);
         }
@@ -206,7 +206,8 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
             .expect_err("draining down to 13 nodes should be rejected");
         assert!(error_text.contains("survive the loss of"), "{error_text}");
 
-        // Take a new baseline, since the total no longer includes the removed node's counters.
+        // Take a new baseline, because the cluster's total of moved bytes no longer includes the
+        // removed node's share.
         let moved_bytes_before_replacement = moved_bytes(&status(&cluster));
         let started_at = Instant::now();
         run_admin_node(&cluster, &["replace", "3", "--wait"]);
@@ -332,7 +333,7 @@ fn metadata_replica_moves_to_another_machine() {
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
 
     // Pause replica 1, which is no longer a member. The cluster must still tolerate the loss of one
-    // of its three current members, which the test checks below.
+    // of its three current members. The test checks that below by pausing replica 2 as well.
     send_signal(&cluster.pids_by_name("meta-1"), "-STOP");
     let started_at = Instant::now();
     loop {

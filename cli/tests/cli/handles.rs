@@ -1,5 +1,9 @@
-//! Tests object handles (open objects) against real gateway processes: a paused one, a killed one,
-//! and one from an earlier release. Also tests how `tenfour status` and the metrics report handles.
+//! Tests object handles against real gateway processes. A handle is an object that a client has
+//! opened over the RDMA protocol. Loading a handle copies the object into the gateway's memory. The
+//! client can then use one-sided reads, which need no gateway CPU.
+//!
+//! The tests use a paused gateway, a killed one, and one from an earlier release. They also check
+//! how `tenfour status` and the metrics report handles.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use crate::common::{
@@ -91,8 +95,7 @@ pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
 fn assert_metrics_of_one_handle(cluster: &TestCluster) {
     let (_exporter, exporter_address) = cluster.start_exporter();
     let metrics_text = http_get(&exporter_address, "/metrics");
-    // Loading an object copies it into the gateway's memory, and adds 12 bytes of checksums to each
-    // KiB.
+    // The loaded copy has 12 bytes of checksums for each KiB of the object.
     let loaded_bytes = OBJECT_BYTES + OBJECT_BYTES / 1024 * 12;
     for (name, expected) in [
         ("open_handles", 1),

@@ -102,8 +102,8 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
             && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
-    // Wait for the count of rebuilt shards as well. That count lags behind the repair, because
-    // nodes report it only with their next heartbeat.
+    // Also wait for the count of rebuilt shards to rise. It lags behind the repair, because nodes
+    // report it only with their next heartbeat.
     let status_after = wait_for_status(&cluster, "repair has finished", |status| {
         is_fully_redundant(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
@@ -531,7 +531,7 @@ fn corrupt_segments(disk_dir: &Path) -> usize {
 }
 
 /// Below feature level `VERIFY_AT_READER_LEVEL`, a node verifies the checksums of the data that it
-/// serves. At that level and above, the gateway verifies them instead. This test covers both cases.
+/// serves. At that level and above, the gateway verifies them instead.
 #[test]
 fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
     for feature_level in [VERIFY_AT_READER_LEVEL.0 - 1, Level::NEWEST.0] {
@@ -645,8 +645,8 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         .next()
         .and_then(|word| word.parse().ok())
         .expect("a number");
-    // Repair may rebuild more shards than the scrub reported, because repair also detects damage in
-    // the surviving shards that it reads from other nodes.
+    // Repair may rebuild more shards than the scrub reported as damaged. To rebuild a shard, it
+    // reads other shards of the stripe, and may find damage in those too.
     let rebuilt_count = rebuilt_shard_count(&status) - initial_rebuilt_count;
     assert!(
         (21..=4 * stripe_count).contains(&rebuilt_count),

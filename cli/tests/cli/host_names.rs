@@ -1,5 +1,5 @@
-//! Tests host name resolution: processes start before the names resolve, and hosts change their
-//! addresses.
+//! Tests host name resolution in two cases: processes start before the names resolve, and hosts
+//! change their addresses.
 //!
 //! Each process runs with a test file mounted over `/etc/hosts`, and resolves names only through
 //! that file. Mounting requires root.
@@ -16,7 +16,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 
-/// Timeout for each wait; long enough for a slow machine.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Shell script that bind-mounts its first two arguments over `/etc/hosts` and
 /// `/etc/nsswitch.conf`, and then executes the remaining arguments.

@@ -1,6 +1,8 @@
-//! Tests bucket imports from two sources: a real MinIO, and tenfour itself. The import from MinIO
-//! runs under client load, while processes are killed. `import_clients.py` simulates the clients,
-//! and keeps a model of what each bucket must contain.
+//! Tests bucket imports from two sources: a real MinIO, and tenfour itself.
+//!
+//! The import from MinIO runs under client load, while processes are killed. The script
+//! `import_clients.py` simulates the clients, and keeps a model of what each bucket must contain.
+//! The test runs the script once for each named phase.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, find_python_tool, first_free_port,
@@ -25,8 +27,9 @@ struct ImportFixture {
     python_path: PathBuf,
 }
 
-/// Runs the tenfour binary with the space-separated arguments in `command_line`. `remote_secret_key`
-/// belongs to the remote store, and is used by `remote add`.
+/// Runs the tenfour binary with the space-separated arguments in `command_line`.
+/// `remote_secret_key` is the secret key of the store to import from. Only `tenfour remote add`
+/// uses it.
 fn run_tenfour(cluster: &TestCluster, remote_secret_key: &str, command_line: &str) -> Output {
     Command::new(tenfour_binary())
         .args(command_line.split(' '))
@@ -101,9 +104,9 @@ impl ImportFixture {
         ));
     }
 
-    /// Opens a handle to an object that the import has not copied yet, and reads through the
-    /// handle. A handle can only pin a version that this cluster stores, so the open waits until
-    /// the object has been copied.
+    /// Opens an object through the RDMA client before the import has copied it, and reads through
+    /// the returned handle. A handle can refer only to a version that this cluster stores, so the
+    /// open waits until the object has been copied.
     async fn read_through_a_handle(&self) {
         let gateway_config: GatewayFile =
             config::read(&self.cluster.data_dir.join("gateway-1/config.toml"))

@@ -15,8 +15,8 @@ fn policy_statement(effect: &str, actions: &[&str], resource: &str) -> Value {
     json!({ "Effect": effect, "Action": actions, "Resource": [format!("arn:aws:s3:::{resource}")] })
 }
 
-/// Runs `mc admin`, splitting `command_line` at spaces into arguments. The argument `SECRET` is replaced
-/// with `SECRET_KEY`, which contains a space.
+/// Runs `mc admin` with the space-separated arguments in `command_line`. The placeholder `SECRET`
+/// stands for `SECRET_KEY`, which cannot appear directly because it contains a space.
 fn run_mc_admin(minio: &Minio, command_line: &str) {
     let words = command_line
         .split(' ')

@@ -1,6 +1,6 @@
 //! Tests `tenfour join` in a cluster where each host has its own configuration files. The test
-//! destroys the metadata replicas one after another. For each, a single `tenfour join` must bring
-//! in a replacement at a new address, and no file may need editing.
+//! destroys the metadata replicas one after another. One `tenfour join` must be enough to replace
+//! each with a replica at a new address, without editing any file.
 
 use crate::common::{
     ChildGuard, TestDirectory, block_on, retry_until_success, send_signal, tenfour_binary,
@@ -15,7 +15,7 @@ use tenfour_daemon::config::{read_cluster_section, read_table};
 use tenfour_daemon::connect::connect;
 use tenfour_types::MetaGroupId;
 
-/// Timeout for each wait; long enough for a slow machine.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The `cluster.toml` of every host. The placeholder `ETC` is replaced with that host's
@@ -168,8 +168,8 @@ impl SimulatedHosts {
         );
     }
 
-    /// Waits until the `metadata-replicas` cache file of the host `store` lists exactly the
-    /// addresses `127.78.0.N`, for each `N` in `last_octets`.
+    /// Waits until the host `store` has cached exactly the replica addresses `127.78.0.N`, for each
+    /// `N` in `last_octets`. The cache is the file `metadata-replicas`.
     fn wait_for_cached_replicas(&self, last_octets: &[u32]) {
         let cache_file = self.config_dir("store").join("metadata-replicas");
         let expected_addresses: BTreeSet<String> = last_octets
@@ -347,8 +347,8 @@ fn all_replicas_are_replaced_without_editing_files() {
         "the configuration file should be unchanged"
     );
 
-    // Restart the gateway and the node. They must find the replicas, although no replica remains at
-    // any address in their configuration file.
+    // Restart the gateway and the node. Every replica address in their configuration file is now
+    // outdated, so they must find the replicas through the cached addresses.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {
         send_signal(&[process.0.id()], "-TERM");
         assert!(

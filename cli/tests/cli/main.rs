@@ -1,5 +1,5 @@
-//! Tests of the `tenfour` binary. Most of them start a real cluster. `common::TestDirectory`
-//! ensures that only one cluster runs at a time.
+//! Tests of the `tenfour` binary. Most of them start a real cluster. `common::TestDirectory` holds
+//! a lock, so that only one cluster runs at a time.
 
 mod bench;
 mod cluster;

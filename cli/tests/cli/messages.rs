@@ -28,8 +28,8 @@ fn io_errors_name_the_path() {
     let (key_file, regular_file) = (temp_path("cluster.key"), temp_path("a-file"));
     std::fs::write(&key_file, "5e".repeat(32)).expect("failed to write the cluster key");
     std::fs::write(&regular_file, "").expect("failed to create the file");
-    // Use a path below a regular file, because even root cannot open that. Removing permissions
-    // from a file would not stop root.
+    // Use a path whose parent is a regular file, because even root cannot open such a path.
+    // Removing a file's permissions would not stop root.
     let invalid_path = format!("{regular_file}/below");
     let write_config = |name: &str, options: &str, key_file: &str| {
         let config_path = temp_path(name);
@@ -91,8 +91,9 @@ fn invalid_address_error_names_its_option() {
     );
 }
 
-/// Runs a failing command with standard error redirected to `log_path` and `JOURNAL_STREAM` set to
-/// `journal_stream`. Returns the log.
+/// Runs a failing command with standard error redirected to `log_path`, and returns the log. Sets
+/// `JOURNAL_STREAM` to `journal_stream`. systemd uses that variable to pass the journal's
+/// `DEVICE:INODE`.
 fn run_with_journal_stream(log_path: &Path, journal_stream: &str) -> String {
     let log_file = File::create(log_path).expect("failed to create the log");
     let mut command = Command::new(tenfour_binary());

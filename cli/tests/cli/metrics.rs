@@ -17,7 +17,7 @@ use tenfour_client::Pattern;
 use tenfour_daemon::config::{self, GatewayFile, TracingSection};
 use tenfour_daemon::log::LogFormat;
 
-/// Timeout for each wait; long enough for a slow machine.
+/// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -48,7 +48,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     output
 }
 
-/// Makes one node's disk slow: strace delays each of the node's `fdatasync` calls.
+/// To make one node's disk slow, the test has strace delay each of that node's `fdatasync` calls.
 #[test]
 fn slow_disk_is_reported_within_a_minute() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -115,7 +115,8 @@ fn slow_disk_is_reported_within_a_minute() {
     send_signal(&[strace.0.id()], "-INT");
 }
 
-/// Starts a mock trace collector. Returns its URL, and a channel with the body of each POST.
+/// Starts a mock trace collector. Returns its URL, and a channel that receives the body of each
+/// POST.
 fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!(
@@ -157,8 +158,8 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
     (url, body_receiver)
 }
 
-/// Returns the names of the metrics that are queried by the Grafana dashboards and Prometheus
-/// alerts in `deploy/`.
+/// Returns the names of the metrics that the Grafana dashboards and Prometheus alerts in `deploy/`
+/// query.
 fn referenced_metric_names() -> BTreeSet<String> {
     let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let dashboards = std::fs::read_dir(deploy_dir.join("grafana"))
@@ -267,7 +268,8 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         assert!(client.get_bytes("none", None).await.is_err());
     });
 
-    // The PUT stores 14 shards. Each shard's write has a `store shard` span that names the disk.
+    // The large object is stored as 14 shards. The write of each shard has a trace span that names
+    // the disk.
     let mut traced_disk_ids = BTreeSet::new();
     while traced_disk_ids.len() < 14 {
         let trace_batch: Value = serde_json::from_str(
@@ -337,7 +339,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         "{gateway_metrics_text}"
     );
 
-    // The log is JSON, and the log level is reloaded on SIGHUP.
+    // The log must be JSON, and the gateway must reload its log level on SIGHUP.
     let read_log_lines = || {
         let text = std::fs::read_to_string(&log_path).expect("failed to read the gateway's log");
         text.lines()

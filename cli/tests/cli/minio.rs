@@ -15,11 +15,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A MinIO server with one disk, which supports versioning and object lock. Dropping it kills the
 /// server and deletes its data.
 pub struct Minio {
-    /// `http://127.0.0.1:PORT`; the same after a restart.
+    /// The URL, as `http://127.0.0.1:PORT`. It stays the same after a restart.
     pub endpoint: String,
-    /// The directory with the programs `minio` and `mc`.
+    /// The directory that holds the `minio` server and its command-line client, `mc`.
     program_dir: PathBuf,
-    // Declared before `dir`, so that the server is gone before its data is deleted.
+    // Declared before `dir`, so that the server is killed before its data is deleted.
     server: Option<ChildGuard>,
     dir: TempDir,
 }
@@ -40,7 +40,7 @@ impl Minio {
         Some(minio)
     }
 
-    /// Kills the server with SIGKILL. Its data stays.
+    /// Kills the server with SIGKILL, and keeps its data.
     pub fn kill(&mut self) {
         self.server = None;
     }
@@ -92,8 +92,8 @@ impl Minio {
         self.dir.path()
     }
 
-    /// Runs `mc`, which must succeed, and returns its standard output. The server's alias is
-    /// `minio`, as in `mc(&["mb", "--with-lock", "minio/photos"])`.
+    /// Runs `mc`, asserts that it succeeds, and returns its standard output. In `args`, this server
+    /// has the alias `minio`, so `minio/photos` names the bucket `photos`.
     pub fn mc(&self, args: &[&str]) -> String {
         let output = self.try_mc(args);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -130,8 +130,8 @@ impl Minio {
         self.endpoint.trim_start_matches("http://")
     }
 
-    /// Queries the health endpoint, because MinIO accepts connections before it has loaded its
-    /// buckets and users.
+    /// Queries the health endpoint. An open port is not enough, because MinIO accepts connections
+    /// before it has loaded its buckets and users.
     fn is_ready(&self) -> bool {
         let fetch_health = || {
             let mut stream = TcpStream::connect(self.address())?;
@@ -144,9 +144,11 @@ impl Minio {
     }
 }
 
-/// Finds the directory that holds `minio` and `mc`. Searches `PATH` first, and then Cargo's
-/// `target` directory. `./check` puts the pinned versions at the front of `PATH`. Both programs
-/// must be in the same directory, because an `mc` on its own may be Midnight Commander.
+/// Finds the directory that holds `minio` and `mc`. Both must be in the same directory, because an
+/// `mc` on its own may be Midnight Commander.
+///
+/// Searches `PATH` first, because `./check` puts the pinned versions at its front. Then searches
+/// Cargo's `target` directory.
 fn find_program_dir() -> Option<PathBuf> {
     let find_in_path = |programs: &[&str]| {
         std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())

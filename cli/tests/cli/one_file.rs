@@ -1,5 +1,5 @@
-//! Sets up a three-host cluster from one configuration file, with the commands that the manual
-//! gives. Each host has its own loopback address, and uses the default ports.
+//! Sets up a three-host cluster from one configuration file, using the commands from the manual.
+//! Each host has its own loopback address, and uses the default ports.
 
 use crate::common::{
     ChildGuard, TestDirectory, block_on, retry_until_success, send_signal, tenfour_binary,

@@ -26,7 +26,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
-/// Runs a `tenfour` command against the cluster's data directory, and returns the command's output.
 fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     let mut command = Command::new(tenfour_binary());
     command
@@ -43,8 +42,9 @@ fn output_text(output: &Output) -> String {
         .concat()
 }
 
-/// Returns the leases that gateways hold in the metadata service, each with its gateway's name. A
-/// stopped gateway must release its lease, because a leftover lease would block garbage collection.
+/// Returns the gateway name of each lease. A running gateway holds a lease in the metadata service.
+/// It must release the lease when it stops, because a leftover lease would block garbage
+/// collection.
 fn gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(
@@ -203,8 +203,8 @@ fn gateways_drain_gracefully_and_release_leases() {
     });
     assert!(log.contains("Another process is using the port"), "{log}");
     assert_eq!(gateway_leases(&cluster), initial_leases);
-    // The next gateway finds its RDMA port in use. It fails only after it has taken a lease, and
-    // must release that lease.
+    // Start a gateway whose RDMA port is in use. It fails only after it has taken a lease, and must
+    // release that lease.
     let rdma_port_holder = TcpListener::bind("127.0.0.1:0").expect("a port");
     let s3_port = first_free_port(1);
     let log = launcher.start_expecting_failure(|gateway_config| {
@@ -560,8 +560,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .enable_versioning()
             .await
             .expect("failed to enable versioning");
-        // Store 1020 versions, which is more than fit in one listing page, and then add a delete
-        // marker. `kms usage` must not count the delete marker as an object.
+        // Store 1020 versions, which need more than one listing page. Then add a delete marker,
+        // which the usage report must not count as an object.
         let put_version = |_| shop_client.put("july", "x".to_owned());
         for _ in 0..20 {
             futures::future::try_join_all((0..51).map(put_version))
@@ -706,9 +706,9 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         9
     );
 
-    // Change the master key. `kms reseal` rewraps the KMS keys, and needs a file that holds both
-    // the old and the new master key. Afterwards, only the extra gateway can decrypt, because only
-    // it has the new master key.
+    // Change the master key. The `reseal` subcommand rewraps the KMS keys with the new master key.
+    // It needs a file that holds both the old and the new one. Afterwards, only the extra gateway
+    // has the new master key, so only it can decrypt.
     let old_and_new_master_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
     std::fs::write(&new_master_key_path, old_and_new_master_keys)
         .expect("failed to write the key file");

@@ -1,5 +1,5 @@
-//! Tests bucket and user quotas: under concurrent writes, a bucket fills up to its quota and never
-//! exceeds it.
+//! Tests bucket and user quotas. Even under concurrent writes, a bucket must be able to fill its
+//! quota, and must never exceed it.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, find_python_tool, retry_until_success, tenfour_binary,
@@ -153,9 +153,9 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "an overwrite should free the quota used by the old version"
         );
 
-        // Deleting objects frees their quota immediately. Each metadata group holds a share of the
-        // quota. A single large object must be able to use all the freed quota, although all of it
-        // then has to move to one group.
+        // Deleting objects must free their quota immediately, so that one large object can use all
+        // of it. The quota is divided among the metadata groups, so the freed shares have to move
+        // to the group that stores the large object.
         for key in keys
             .iter()
             .zip(&stored_flags)
@@ -230,8 +230,8 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
     });
 }
 
-/// Returns the expected usage of the fixture written by the first release (d270f17). The object
-/// sizes come from `released/store.py`.
+/// Returns the expected usage of `released/store.tar.xz`, a data directory written by the first
+/// release (commit d270f17). The object sizes come from `released/store.py`.
 fn first_release_fixture_usage() -> Usage {
     let listed_object_sizes = [
         0,
@@ -271,9 +271,9 @@ fn usage_includes_objects_written_by_first_release() {
         .arg(temp_dir.path().join("data"));
     assert!(unpack_command.status().expect("python").success());
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    // `admin usage` needs feature level 3. The fixture was written at a lower level, so the command
-    // normally fails here. It succeeds only if startup was so slow that the cluster has already
-    // raised its level.
+    // Reporting usage needs feature level 3. The fixture was written at a lower level, so the
+    // command normally fails here. It succeeds only if startup was so slow that the cluster has
+    // already raised its level.
     let (succeeded, error_text) = run_admin(&cluster, &["usage"]);
     assert!(
         succeeded || error_text.contains("requires feature level 3"),

@@ -1,17 +1,17 @@
 //! Checks that scripts and configuration files written for an earlier release keep working, and
 //! that data stored by that release can be opened.
 //!
-//! `released/` holds the files of the first release (commit d270f17), and `released/be64bb09/`
-//! holds those of release be64bb09. These files are frozen: never edit them to make a test pass.
-//! Equivalent frozen programs for the SDKs are in `client/tests/released`.
+//! `released/` holds the files of the first release (commit d270f17). `released/be64bb09/` holds
+//! those of a later release (commit be64bb09). These files are frozen: never edit them to make a
+//! test pass. Similar frozen test programs for the SDKs are in `client/tests/released`.
 
 use crate::common::{TestCluster, TestDirectory, find_python_tool, tenfour_binary};
 use std::path::Path;
 use std::process::Command;
 
 fn run_released_script(mut command: Command) {
-    // The script starts its own cluster. Create a `TestDirectory` only to hold the cluster lock
-    // meanwhile.
+    // The script starts its own cluster. A `TestDirectory` holds a lock that keeps other tests from
+    // starting one meanwhile.
     let _cluster_lock = TestDirectory::new();
     run_expecting_success(command.env("TENFOUR", tenfour_binary()));
 }
@@ -119,9 +119,9 @@ fn assert_options_unchanged(
     }
 }
 
-/// `resolved.toml` records what `tenfour config show` printed in release be64bb09, for each process
-/// of each cluster configuration file. The current release must print the same ids, addresses and
-/// disks.
+/// `resolved.toml` records what `tenfour config show` printed in release be64bb09. It has an entry
+/// for each process in each cluster configuration file. The current release must print the same
+/// ids, addresses and disks.
 #[test]
 fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
     let resolved_text = std::fs::read_to_string(released_file_path("be64bb09/resolved.toml"))

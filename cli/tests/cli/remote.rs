@@ -1,5 +1,5 @@
-//! Runs the scenarios in `remote.py`, which simulates hosts with Linux namespaces. This requires
-//! root.
+//! Tests the setup and remote administration of clusters, by running the scenarios in `remote.py`.
+//! The script simulates hosts with Linux namespaces, which requires root.
 
 use crate::common::{TestDirectory, find_python_tool, tenfour_binary};
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! Runs `replication.py`, which starts its own clusters.
+//! Tests bucket replication by running the scenarios in `replication.py`. The script starts its own
+//! clusters.
 
 use crate::common::{TestDirectory, find_python_tool, tenfour_binary};
 use crate::minio::Minio;

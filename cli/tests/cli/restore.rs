@@ -1,5 +1,5 @@
-//! Tests restoring a cluster's lost metadata, from a backup on the nodes' disks or from the last
-//! surviving replica.
+//! Tests `tenfour admin restore-metadata`, which restores a cluster's lost metadata. Its source is
+//! either a backup on the storage nodes' disks or the last surviving metadata replica.
 
 mod recovery;
 
@@ -118,9 +118,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
             .expect("failed to store the object")
     });
-    // Add a node after the backup was taken. Then wait for three marker files. `target/metadata`
-    // shows that the new node has contacted the metadata service. The two `.founded` files show
-    // that the service has been bootstrapped.
+    // Add a node that the backup does not know about. Then wait for three marker files. The new
+    // node writes `target/metadata` once it has contacted the metadata service. The first replica
+    // writes the two `.founded` files once it has bootstrapped the service.
     let add_node_output = run_admin(&data_dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(
         add_node_output.status.success(),
@@ -149,8 +149,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&restore_while_running_output)
     );
-    // Destroy all metadata replicas at once. `tenfour up` is still running, and restarts them with
-    // empty directories.
+    // Destroy all metadata replicas at once. The supervisor process (`tenfour up`) is still
+    // running, and restarts them with empty directories.
     let replica_pids = cluster.pids_by_role("meta");
     send_signal(&replica_pids, "-STOP");
     for replica_number in 1..=3 {
@@ -169,7 +169,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     );
     cluster.stop();
     // Restarting the whole cluster must not bootstrap a new metadata service either. A new service
-    // would number its backups from the start, and reuse the numbers of the lost service's backups.
+    // would restart the backup numbering, so its backups would collide with those of the lost
+    // service.
     let Err(start_error) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
@@ -223,8 +224,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         )
         .expect("failed to move the disk directory away");
     }
-    // Make the master key unavailable too. The restore must succeed and warn that the key is
-    // missing.
+    // Also remove the master key, which protects the KMS keys. The restore must still succeed, and
+    // warn that the master key is missing.
     let (master_key_path, moved_master_key_path) = (
         data_dir.join("master.key"),
         data_dir.join("copy-of-master.key"),
@@ -372,8 +373,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         output_text(&second_backup_output)
     );
     cluster.stop();
-    // Simulate `data.restoring` directories that an earlier restore left behind. They are stale,
-    // because the cluster has run since, so the next restore must start again from a backup.
+    // A restore builds each replica in `data.restoring`. Simulate an earlier restore that left
+    // these directories behind. The cluster has run since then, so the next restore must not reuse
+    // them. It must start again from a backup.
     for replica_dir in &replica_dirs {
         fs::remove_dir_all(replica_dir.join("data")).expect("failed to remove the replica's data");
         fs::rename(
@@ -426,7 +428,8 @@ fn bootstrap_requires_empty_nodes() {
         }
     };
 
-    // Force a new bootstrap while the nodes are running.
+    // Force a new bootstrap while the nodes are running, by removing the marker files that record
+    // the first bootstrap. The nodes must detect that the metadata is new.
     let replica_pids = cluster.pids_by_role("meta");
     send_signal(&replica_pids, "-STOP");
     remove_metadata();
@@ -470,8 +473,8 @@ fn bootstrap_requires_empty_nodes() {
     cluster.stop();
 }
 
-/// Three hosts with distinct addresses. Each runs a metadata replica and a node; the third also
-/// runs a gateway.
+/// Three hosts with distinct loopback addresses. Each runs a metadata replica and a storage node.
+/// The third also runs a gateway.
 struct ThreeHostCluster {
     test_dir: TestDirectory,
 }
@@ -649,9 +652,9 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         assert_readable("newest", 5).await;
     });
 
-    // Lose all replicas, and restart nodes 2 and 3. Without a metadata service, those nodes serve
-    // only their shards of the metadata backups. The restore needs these shards, because node 1
-    // alone holds too few.
+    // Lose all replicas, and restart nodes 2 and 3. A node that starts without a metadata service
+    // serves only its shards of the metadata backups. The restore needs the shards of nodes 2 and
+    // 3, because node 1 alone holds too few.
     replicas.clear();
     for host in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}")))

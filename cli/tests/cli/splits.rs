@@ -1,4 +1,7 @@
 //! Splits and moves metadata groups under client load, while their leaders are killed.
+//!
+//! A metadata group is a Raft group that holds a share of the objects' metadata. A split hands part
+//! of that share to a new group. A move transfers a group from one metadata replica to another.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, send_signal, tenfour_binary,
@@ -42,8 +45,8 @@ fn fetch_status_json(cluster: &TestCluster) -> serde_json::Value {
 }
 
 fn object_pattern(object_number: u64) -> Pattern {
-    // Include small objects, which are packed into shared stripes. After a split, such a stripe can
-    // hold objects of both the parent and the child metadata group.
+    // Include small objects, which are packed together into shared stripes. After a split, one such
+    // stripe can hold objects of both the original metadata group and the new one.
     Pattern::new(
         object_number,
         [300, 20_000, 700_000][object_number as usize % 3] + object_number,
@@ -187,9 +190,10 @@ async fn set_versioning(client: &S3, status: &str) {
     request.await.expect("failed to set the versioning state");
 }
 
-/// Configures replication from the bucket named "source" to the bucket named "copy" in the same
-/// cluster. Suspends versioning on the destination, so that replication fails. Then writes object
-/// versions, which stay queued. Returns their keys and version ids.
+/// Leaves object versions waiting in the replication queue, and returns their keys and version ids.
+///
+/// The bucket "source" replicates to the bucket "copy" in the same cluster. Versioning is suspended
+/// on "copy" before the versions are written, so every attempt to replicate them fails.
 fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
     let access_key_arg = format!("--access-key={}", cluster.credentials.access_key);
     let secret_key_arg = format!("--secret-key={}", cluster.credentials.secret_key);

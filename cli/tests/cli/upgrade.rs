@@ -1,9 +1,13 @@
 //! Tests rolling upgrades and partial rollbacks while clients write and read.
 //!
-//! The test of the upgrade from release be64bb09 runs that release's own binary, which
-//! `tools/build-release` builds. To simulate an older release, a test pins this build to that
-//! release's cluster feature level (`level` in the `[cluster]` section). A pinned process
-//! advertises that level, and neither sends nor stores anything that needs a newer level.
+//! The cluster's feature level decides which message and storage formats its processes may use. An
+//! administrator raises it after all processes are upgraded. Releases are named after their git
+//! commits, such as be64bb09.
+//!
+//! Some tests run the real binary of release be64bb09, which `tools/build-release` builds. The
+//! others simulate an older release by pinning this build to that release's feature level (`level`
+//! in the `[cluster]` section). A pinned process advertises that level, and neither sends nor
+//! stores anything that needs a newer level.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, find_installed_tool, first_free_port,
@@ -88,7 +92,7 @@ impl BackgroundLoad {
         }
     }
 
-    /// Stops the load. Returns the number of objects written and read, and the number of retries.
+    /// Returns the number of objects written and read, and the number of retries.
     async fn finish(self) -> (u64, u64) {
         self.stop_flag.store(true, Ordering::Relaxed);
         (
@@ -162,9 +166,11 @@ async fn restart_with_same_config(
     }
 }
 
-/// Returns whether a restarted process is serving again. A node must have sent a heartbeat since
-/// the restart. For a metadata replica, the metadata service must tolerate one failure again. A
-/// gateway always counts as serving, because clients fail over to the other gateway.
+/// Returns whether a restarted process is serving again.
+///
+/// - A storage node is serving once it has sent a heartbeat after `restarted_at`.
+/// - A metadata replica is serving once the metadata service again tolerates one failure.
+/// - A gateway always counts as serving, because clients fail over to the other gateway.
 async fn is_serving(metadata: &Metadata, process_name: &str, restarted_at: Instant) -> bool {
     match process_name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
@@ -225,8 +231,9 @@ async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
     );
 }
 
-/// Waits until the stripe index, which lists the stripes of each placement group, includes the
-/// stripes written at feature level 1. The index is built after the upgrade.
+/// Waits until the stripe index lists all stripes. This index maps each placement group to its
+/// stripes. It does not exist at feature level 1, so it is built in the background after the
+/// upgrade.
 async fn wait_for_stripe_index(metadata: &Metadata) {
     let placement_groups: Vec<PlacementGroupId> = (0..)
         .map(PlacementGroupId)
@@ -257,8 +264,8 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
                 })
                 .await,
             );
-            // The two lists can differ if a stripe is freed between the two queries; retry in that
-            // case.
+            // Compare the index with the stripe table. They can also differ because a stripe was
+            // freed between the two queries, so retry on a mismatch.
             if let (IndexResponse::StripeIds(Some(id_page)), IndexResponse::Stripes(rows)) =
                 (ids_response, rows_response)
                 && !id_page.items.is_empty()
@@ -478,8 +485,8 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
                 .expect("an object written during the upgrade should be intact");
         }
     });
-    // A node that restarts with an old release (simulated by pinning it to level 2) is rejected,
-    // and its log says why.
+    // Simulate a node that restarts with an old release, by pinning it to level 2. The cluster must
+    // reject the node, and the node's log must say why.
     let config_path = cluster.data_dir.join("node-05/config.toml");
     let config_text =
         std::fs::read_to_string(&config_path).expect("failed to read the node's configuration");
@@ -504,9 +511,9 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
     }
 }
 
-/// Checks `put_many` and `get_many`. They must also work where batching is unavailable. A gateway
-/// of release be64bb09 needs one request per item. The metadata replicas and nodes need one too,
-/// until the feature level is raised.
+/// Checks the batch calls `put_many` and `get_many`. They must also work when they have to fall
+/// back to one request per item. That happens with a gateway of release be64bb09. It also happens
+/// between a newer gateway and the metadata replicas and nodes, until the feature level is raised.
 async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: &str) {
     let credentials = &cluster.credentials;
     let mut client_config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
@@ -630,7 +637,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             );
         };
         // Each phase of the test creates a tagged bucket that is named after the phase. The tags
-        // stand in for bucket settings in general. They are written through the first gateway, and
+        // are just an example of a bucket setting. They are written through the first gateway, and
         // read through both gateways.
         let create_tagged_bucket = async |phase: &str| {
             let client = cluster.client(0, phase);
@@ -703,9 +710,10 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     });
 }
 
-/// A three-node cluster of release be64bb09 tolerates no node failure. After the upgrade, its
-/// objects are rewritten into stripes with fewer shards, and keep their content and headers.
-/// `status` then reports that the cluster tolerates one failure.
+/// Under release be64bb09, a three-node cluster tolerates no node failure, because each node holds
+/// too many shards of a stripe. After the upgrade, the objects are rewritten into stripes with
+/// fewer shards. They must keep their content and headers, and `tenfour status` must then report
+/// that the cluster tolerates one failure.
 ///
 /// If the released binary is not installed, the test uses this build instead, pinned to that
 /// release's feature level.

@@ -54,10 +54,10 @@ pub struct Queue {
 
 /// A call's future, and the caller's memory that the future uses.
 pub struct PreparedCall<C> {
-    /// Performs the call, and writes the call's output parameters as its last step.
+    /// Performs the call. Its last step writes the C function's output parameters.
     pub future: C,
-    /// The caller's buffers that `future` reads or writes. The call completes only after they are
-    /// released.
+    /// The caller's buffers that `future` reads or writes. The call completes only once nothing
+    /// accesses them any more.
     pub borrowed_memory: Vec<BorrowedMemory>,
     /// Whether the call modifies stored data. If such a call is cancelled in flight, the
     /// modification may or may not have been applied.
@@ -78,8 +78,8 @@ impl<C> PreparedCall<C> {
 /// Runs the call that `prepare` builds. The call runs asynchronously if `call_handle` has a
 /// callback or a queue, and otherwise on this thread.
 ///
-/// If `prepare` fails (on invalid arguments), this function returns that error itself. The error
-/// never goes to the callback or queue.
+/// `prepare` fails if the arguments are invalid. That error is returned directly, and never goes to
+/// the callback or queue.
 pub fn run_call<C: Future<Output = CallResult> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,

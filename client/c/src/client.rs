@@ -1,9 +1,8 @@
 //! C functions that create and free a client and its buffers.
 //!
 //! Invariant: a client shuts down only after its last call has completed and that call's callback
-//! has returned. When `tenfour_client_free` returns, all calls have completed. There is one
-//! exception: if a completion callback calls `tenfour_client_free`, that function does not wait for
-//! the callback's own call.
+//! has returned. `tenfour_client_free` waits for all calls to complete. If it is called from a
+//! completion callback, it waits for all calls except that callback's own.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;
@@ -35,7 +34,7 @@ pub struct Client {
     pub sdk: tenfour_client::native::Client,
     /// Tracks which of the caller's memory is in use by calls.
     pub memory: Arc<MemoryTracker>,
-    /// Handle to the client's runtime.
+    /// Handle to the Tokio runtime that runs this client's calls.
     pub runtime_handle: RuntimeHandle,
     runtime: Mutex<Option<Runtime>>,
     /// Number of calls in flight.
@@ -133,8 +132,8 @@ impl Client {
     }
 }
 
-/// Runs a C completion callback, with `CALLBACK_CLIENT` set. If the callback calls
-/// `tenfour_client_free`, that function can then avoid waiting for the callback, which would
+/// Runs a C completion callback, with `CALLBACK_CLIENT` set. This lets `tenfour_client_free` detect
+/// that it is called from the callback. It must not wait for the callback then, because that would
 /// deadlock.
 pub fn run_callback(client: &Client, callback: impl FnOnce()) {
     CALLBACK_CLIENT.set(client);

@@ -1,5 +1,5 @@
-//! C functions that open objects, read from open objects, and return read-only pointers to their
-//! data (`tenfour_view`).
+//! C functions for object handles. They open objects and read from them. A read either copies into
+//! the caller's buffer, or returns a read-only pointer to the data (`tenfour_view`).
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::call::{Call, PreparedCall, run_call};
@@ -67,7 +67,8 @@ fn parse_batch_open_options(options: OptionsPtr<COpenOptions>) -> Result<OpenOpt
     Ok(options)
 }
 
-/// Like `run_call`, but for a call on an object handle.
+/// Like `run_call`, but takes the client from an object handle. `prepare` also receives the SDK's
+/// handle.
 fn run_handle_call<C: Future<Output = Result<(), CallError>> + Send + 'static>(
     handle: &Handle<OpenObject>,
     call: &Handle<Call>,

@@ -3,12 +3,17 @@
 //!
 //! Start reading at `client` (a client's lifecycle) and `objects` (PUT and GET).
 //!
-//! Each exported function validates its arguments and copies its strings (module `raw`), then runs
-//! the Rust SDK's operation (module `call`). It returns results as C structures that own everything
-//! they point to (module `views`).
+//! Each exported function takes three steps:
 //!
-//! Invariants: a call returns or reports completion only when nothing can access the caller's
-//! memory any more (module `memory`). Panics never unwind into C; they become errors.
+//! 1. It validates its arguments and copies its strings (module `raw`).
+//! 2. It runs the Rust SDK's operation (module `call`).
+//! 3. It returns results as C structures that own everything they point to (module `views`).
+//!
+//! Invariants:
+//!
+//! - A call returns or reports completion only when nothing can access the caller's memory any more
+//!   (module `memory`).
+//! - Panics never unwind into C. They become errors.
 
 mod batches;
 mod call;

@@ -1,13 +1,13 @@
-//! Lends the C caller's memory to the SDK for a call, and detects when nothing accesses the memory
-//! any more.
+//! Lends the C caller's memory to the Rust SDK for a call, and detects when nothing accesses the
+//! memory any more.
 //!
-//! Remote access grants, RDMA operations and RDMA registrations each hold a reference to the
-//! [`CallerMemory`] that they use. Dropping the last reference closes a channel. That wakes the
-//! call, which waits for the channel before it completes.
+//! Everything that uses the memory holds a reference to its [`CallerMemory`]: RDMA operations, RDMA
+//! registrations, and grants that let a gateway access it. Dropping the last reference closes a
+//! channel, called the release channel. A call waits for this channel to close before it completes.
 //!
 //! A caller can also create a reusable buffer (`tenfour_buffer`). All calls on such a buffer share
 //! one `CallerMemory`, so that the buffer is registered with an RDMA device only once. Each of
-//! these calls has a channel of its own, so it does not wait for other calls on the same buffer.
+//! these calls has its own release channel, so it does not wait for the others.
 //!
 //! Invariant: a `CallerMemory` always refers to valid memory. Either it owns the pages, or the C
 //! caller keeps them valid until the call completes or the buffer is freed.
@@ -30,9 +30,8 @@ use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Over verbs, a read into unregistered memory is zero-copy only if it has at least this many
-/// bytes. For a smaller read, it is cheaper to receive into a pool buffer and copy than to register
-/// the caller's memory.
+/// Minimum size of a zero-copy read into unregistered memory over verbs. A smaller read goes into a
+/// pool buffer and is then copied, which is cheaper than registering the caller's memory.
 pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
@@ -42,7 +41,7 @@ const BUFFER_FREE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// expires, the client disconnects to end that access.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The receiver of a channel that closes when nothing accesses the memory any more.
+/// The receiving end of a release channel, which closes when nothing accesses the memory any more.
 type ReleaseReceiver = watch::Receiver<()>;
 /// A buffer's start address and exclusive end address.
 type AddressRange = (usize, usize);
@@ -154,15 +153,15 @@ pub struct MemoryTracker {
 /// Tracks the caller's memory while one call uses it.
 pub struct BorrowedMemory {
     release_rx: ReleaseReceiver,
-    /// Whether the memory is part of a reusable buffer. `wait_for_release` honours `release_flag`
-    /// only if this is set. `without_early_release` clears it to force a full wait.
+    /// Whether the memory is part of a reusable buffer. Only then does `wait_for_release` honour
+    /// `release_flag`. `without_early_release` clears this field, so that the flag is ignored.
     is_registered: bool,
     release_flag: ReleaseFlag,
 }
 
-/// A call sets this flag when it knows that nothing can access its range of a reusable buffer any
-/// more. The call can then complete at once. Otherwise it waits for the RDMA device to confirm the
-/// release, which may take slightly longer.
+/// Lets a call on a reusable buffer complete early. The call sets this flag once it knows that
+/// nothing can access its range of the buffer. Without the flag, the call waits for the RDMA device
+/// to confirm the release, which may take slightly longer.
 #[derive(Clone, Default)]
 pub struct ReleaseFlag(Arc<AtomicBool>);
 
@@ -174,8 +173,8 @@ impl ReleaseFlag {
 }
 
 impl BorrowedMemory {
-    /// Makes `wait_for_release` ignore the release flag, and so wait even after a successful call.
-    /// A batch call needs this, because it can succeed while some of its abandoned requests still
+    /// Makes `wait_for_release` ignore the release flag, so that it waits even after a successful
+    /// call. A batch call needs this: it can succeed while requests that it has abandoned still
     /// access the memory.
     pub fn without_early_release(self) -> Self {
         Self {
@@ -207,8 +206,8 @@ fn find_containing_buffer(
     slice: RawSlice,
 ) -> Option<(&SdkRegion, usize)> {
     let (start, end) = address_range(slice);
-    // Buffers may overlap, so the buffer that starts closest before the slice may not contain it.
-    // Keep searching backwards.
+    // Buffers may overlap, so the nearest one that starts before the slice may be too short, while
+    // an earlier one contains it. Search backwards until one does.
     let (buffer_range, registered_region) = regions
         .range(..=(start, usize::MAX))
         .rfind(|(bounds, _)| end <= bounds.1)?;
@@ -452,8 +451,8 @@ impl RegisteredBuffer {
         self.tracker.is_inherited()
     }
 
-    /// Unregisters the buffer. If the caller allocated the memory, blocks until no call uses that
-    /// memory any more.
+    /// Removes the buffer from its client's tracker. If the caller allocated the memory, blocks
+    /// until no call uses that memory any more.
     pub fn unregister(&self) {
         let Some(RegisteredRegion { region, release_rx }) = self
             .tracker

@@ -1,4 +1,5 @@
-//! C functions to put, get, head and delete objects, and to query the transport.
+//! C functions for the PUT, GET, HEAD and DELETE of an object, and for querying which transport the
+//! client uses.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 #![allow(clippy::too_many_arguments)] // The signatures mirror the C API.
 
@@ -13,8 +14,8 @@ use std::ffi::c_char;
 use std::sync::Arc;
 use tenfour_client::native::{Buffer, Error, GetOptions, Got};
 
-/// Reads an object into the start of `destination`. If the SDK returns the host buffer, nothing
-/// accesses that memory any more, and this function sets `release_flag`.
+/// Reads an object into the start of `destination`. Sets `release_flag` if the SDK hands a host
+/// buffer back, because nothing accesses that memory any more.
 async fn read_object(
     client: &Client,
     object_name: &ObjectName,

@@ -1,8 +1,8 @@
-//! The C option structures, and their conversion to the SDK's options.
+//! The C option structures, and their conversion to the Rust SDK's options. `tenfour.h` documents
+//! their fields.
 //!
-//! Invariant: a new field in one of these structures must not occupy the old structure's trailing
-//! padding. Its offset must be at least the old `sizeof`. Programs compiled against an older header
-//! may leave garbage in that padding.
+//! Invariant: a new field must start at or after the old structure's `sizeof`. It must not reuse
+//! trailing padding, because programs compiled against an older header may leave garbage there.
 #![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
@@ -253,8 +253,8 @@ impl CPutOptions {
 
 /// Identifies an object, and optionally one of its versions.
 pub struct ObjectName {
-    /// The bucket name. If a version is requested, a suffix that selects the version is appended,
-    /// because the SDK has no separate argument for it.
+    /// The bucket name, followed by a suffix that selects the version if one is requested. The SDK
+    /// has no separate argument for the version.
     pub bucket: String,
     /// The object key.
     pub key: String,
@@ -282,7 +282,7 @@ impl ObjectName {
 }
 
 /// Converts the range fields of `tenfour_get_options` and `tenfour_get_item`. A `length` of 0 reads
-/// to the end of the object. A non-zero `last` selects the object's last `last` bytes.
+/// to the end of the object. A non-zero `last` selects that many bytes at the end of the object.
 pub fn parse_range(start: u64, length: u64, last: u64) -> Result<Range, CallError> {
     Ok(match (start, length, last) {
         (0, 0, 0) => Range::All,
@@ -357,7 +357,7 @@ impl CDeleteOptions {
 }
 
 impl CListOptions {
-    /// Converts to the SDK's options; also returns whether to list versions.
+    /// Returns the SDK's options, and whether to list versions instead of objects.
     pub fn to_sdk_options(self) -> Result<(ListOptions, bool), CallError> {
         let (continuation_token, start_after) = (
             self.token.to_optional_string("token")?,

@@ -1,8 +1,8 @@
 //! Wrappers for pointers that cross the C boundary. Only this module and `memory` dereference them.
 //!
 //! Invariant: this module checks every pointer for NULL. As in any C library, the caller must
-//! ensure that non-NULL pointers meet the requirements of `tenfour.h` ("the header" in the comments
-//! below).
+//! ensure that non-NULL pointers are valid. The requirements are in `tenfour.h`, which the comments
+//! below call "the header".
 #![allow(unsafe_code)] // Dereferences C pointers.
 
 use crate::error::CallError;
@@ -198,7 +198,7 @@ impl<T> Handle<T> {
     }
 }
 
-/// A view: a `repr(C)` result structure that is returned to C. Its pointers may refer to data in
+/// A view is a `repr(C)` result structure that is returned to C. Its pointers may refer to data in
 /// its `Owner`.
 pub trait View {
     /// Owns the data that the structure's pointers refer to.
@@ -237,7 +237,8 @@ impl<V: View> ViewPtr<V> {
     }
 }
 
-/// The caller's context pointer, passed back with a result and never dereferenced.
+/// The C caller's context pointer. It is passed back when a call completes, and is never
+/// dereferenced.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub struct UserData(*mut c_void);
@@ -261,7 +262,7 @@ pub struct RawSlice {
     pub bytes: usize,
 }
 
-// SAFETY: this is only an address and a length; the header specifies who may access the memory, and
+// SAFETY: this is only an address and a length. The header specifies who may access the memory, and
 // when.
 unsafe impl Send for RawSlice {}
 // SAFETY: as above.

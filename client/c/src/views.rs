@@ -1,8 +1,8 @@
-//! The structures returned to C ("views"): errors, object information, listings and results of
-//! batches.
+//! The structures that are returned to C, called views: errors, object information, listings and
+//! batch results. `tenfour.h` documents their fields.
 //!
-//! Invariant: a structure's allocation (`raw::ViewPtr`) also owns everything that the structure
-//! points to. That data is kept in vectors that are never modified, so the pointers stay valid.
+//! Invariant: a view's allocation (`raw::ViewPtr`) also owns everything that the view points to.
+//! That data is kept in vectors that are never modified, so the pointers stay valid.
 
 use crate::error::CallError;
 use crate::raw::{Handle, View, ViewPtr};
@@ -283,8 +283,8 @@ pub fn listing_view(items: &[impl ToEntry], next_token: Option<&str>) -> ViewPtr
     ViewPtr::new(view, (strings, entries, entry_pointers))
 }
 
-/// The result of one item of a batch. Mirrors `tenfour_result` in `tenfour.h`. Owns its error and
-/// object, but not its handle.
+/// The result of one item of a batch. Mirrors `tenfour_result` in `tenfour.h`. Dropping it frees
+/// `error` and `object`, but not `handle`.
 #[repr(C)]
 pub struct ResultView {
     error: ViewPtr<ErrorView>,

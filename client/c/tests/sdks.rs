@@ -1,9 +1,9 @@
-//! Tests the freshly built libtenfour against a cluster. The test runs the C, C++ and Go examples,
-//! and checks how those SDKs handle invalid arguments.
+//! Tests the freshly built libtenfour against a cluster. The test runs the examples of the C, C++
+//! and Go SDKs, and checks how those SDKs handle invalid arguments.
 //!
 //! The checks are in Python (`client/tests/check_sdks.py`). Cargo puts the library in the directory
-//! of this test's executable. The test also needs the `tenfour` binary, which `cargo test
-//! --workspace` builds for the tests of `cli`.
+//! of this test's executable. The test also needs the `tenfour` binary. `cargo test --workspace`
+//! builds it, because the tests of the `cli` crate use it.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Batches: functions that read or store many objects in one call. If an item fails, its result is
-//! an exception object, which is returned instead of raised.
+//! Functions that read or store a batch of objects in one call. Each object or byte range in a
+//! batch is called an item. A failed item does not raise: its exception is returned as its result.
 
 use crate::calls::{BUFFER_TOO_SMALL, ClientCore};
 use crate::client::{NativeClient, ObjectTuple, to_object_tuple};
@@ -13,11 +13,11 @@ use tenfour_client::native::{
     Stored,
 };
 
-/// Bytes of buffer to allocate per item for the first batch request, when the object sizes are not
-/// known yet.
+/// Assumed size of each item. Used to size the buffer for the first batch request, before the real
+/// sizes are known.
 const GUESSED_ITEM_BYTES: usize = 128 << 10;
-/// If the unread items of a batch are larger than this on average, they are read with single GETs.
-/// Those are faster for large items, because they avoid the copy out of the batch's staging buffer.
+/// If the items that remain to be read are larger than this on average, each is read with its own
+/// GET. That is faster for large items, because it avoids a copy through the staging buffer.
 const BATCH_AVERAGE_ITEM_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size of the staging buffer, which receives all items of one batch request before they
 /// are copied into `bytes` objects.
@@ -30,7 +30,7 @@ type KeyAndRangeTuple = (String, i64, Option<u64>);
 /// metadata.
 type ItemReadTuple = (usize, usize, u64, ObjectTuple);
 /// A result for each item, the total size of the items that did not fit in the buffer, and the name
-/// of the transport.
+/// of the client-to-gateway transport.
 type BatchReadTuple = (Vec<ItemOutcome<ItemReadTuple>>, u64, String);
 /// The ETag, the name of the client-to-gateway transport, and the name of the gateway-to-node
 /// transport.
@@ -71,7 +71,8 @@ fn require_host_memory(memory: Memory) -> PyResult<PythonMemory> {
     }
 }
 
-/// Reads items into a staging buffer that the client allocates.
+/// Allocates a staging buffer of `buffer_bytes`, at most `STAGING_BYTES_MAX`, and reads the items
+/// into it.
 async fn read_into_staging_buffer(
     core: &ClientCore,
     bucket: &str,
@@ -79,7 +80,8 @@ async fn read_into_staging_buffer(
     buffer_bytes: usize,
 ) -> Result<(Buffer, GotMany), Error> {
     let buffer_bytes = buffer_bytes.clamp(1, STAGING_BYTES_MAX);
-    // Use the buffer pool only if that leaves half of its free space for concurrent calls.
+    // Allocate from the client's buffer pool only if at least half of the pool's free space remains
+    // for concurrent calls. Otherwise use the heap.
     let buffer = if buffer_bytes <= core.client.free_bytes() / 2 {
         core.client.buffer(buffer_bytes).await?
     } else {
@@ -123,9 +125,9 @@ pub fn get_many(
             };
             item_outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
         }
-        // Once the sizes are known, a batch request should read at least one item. If it reads
-        // none, the objects are growing or are too large for the staging buffer. The caller then
-        // reads them with single GETs.
+        // Once the buffer is sized from the real item sizes, each request should read at least one
+        // item. If it reads none, the objects are growing or exceed `STAGING_BYTES_MAX`. Leave them
+        // to the caller, which reads each with its own GET.
         let is_stuck = are_sizes_known && pending_indexes_and_items.0.len() == requested_count;
         if is_stuck
             || batch_result.missing_bytes

@@ -1,5 +1,8 @@
-//! Implements a client's calls, and transfers object data to and from Python memory. See `waiting`
-//! for how a Python thread blocks on a call.
+//! Runs Rust SDK calls for the Python client, and transfers object data to and from Python memory.
+//! The `waiting` module describes how a Python thread blocks on a call.
+//!
+//! An RDMA device can access only memory that has been registered with it. Registration is slow, so
+//! registrations are cached, and small objects are copied instead.
 
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
@@ -21,14 +24,14 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// Size of the first read of an object whose size is unknown. Most objects are smaller than this,
 /// so reading them takes one round trip.
 pub const INITIAL_READ_BYTES: usize = 64 << 10;
-/// Maximum number of retries when an object is replaced while it is being read.
+/// Maximum number of times that a read restarts because the object was replaced during the read.
 const REPLACED_RETRIES_MAX: u32 = 5;
 /// Attempt numbers for a read that needs several GETs. Such a read restarts if the object is
 /// replaced between two GETs.
 pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
-/// Error code that the client itself generates for a buffer that is too small.
+/// Error code for a destination buffer that is too small. The client generates it, not the gateway.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
 /// A client's connection, runtime and cache of memory registrations.
@@ -129,7 +132,8 @@ impl ClientCore {
         })
     }
 
-    /// Blocks on a call, and raises its error as a Python exception.
+    /// Blocks until the future returned by `call` completes. Converts its error to a Python
+    /// exception.
     pub fn wait<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -150,8 +154,8 @@ impl ClientCore {
     }
 
     /// Like `wait_for_result`, but for a call that writes into the caller's memory. If the wait is
-    /// interrupted, this method closes the connection, so that the gateway cannot write to the
-    /// memory after the caller resumes. Other calls in flight then reconnect.
+    /// interrupted, closes the connection, so that the gateway cannot write to that memory after
+    /// this method returns. Other calls on the connection then have to reconnect.
     pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -176,8 +180,8 @@ impl ClientCore {
         }
     }
 
-    /// Stores an object, with a multipart upload if it is larger than `part_bytes`. Returns the
-    /// result and, if the bucket is versioned, the version id.
+    /// Stores an object, with a multipart upload if it is larger than `part_bytes`. If the bucket
+    /// is versioned, also returns the new version id.
     pub fn put(
         &self,
         py: Python<'_>,
@@ -254,8 +258,8 @@ impl ClientCore {
                 self.record_copy(response.bytes);
                 Ok((buffer, response.into()))
             }
-            // The object may be empty, in which case every range is invalid. Check its size with a
-            // HEAD.
+            // `InvalidRange` at offset 0 may only mean that the object is empty. Check its size
+            // with a HEAD.
             (Err(Error::Refused(rejection)), Some(buffer))
                 if rejection.code == "InvalidRange" && start == 0 =>
             {
@@ -344,8 +348,8 @@ impl ClientCore {
             }
         };
         match result {
-            // `InvalidRequest` may mean that the range does not fit in the buffer. To find out, get
-            // the range's size with a HEAD.
+            // `InvalidRequest` may mean that the requested range does not fit in the destination.
+            // Get the range's size with a HEAD to find out.
             Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
                 let head_response = self
                     .client
@@ -457,8 +461,8 @@ impl ClientCore {
         Ok(total_bytes_read)
     }
 
-    /// Returns whether a read through a handle copies the data with the CPU. The destination memory
-    /// then needs no registration.
+    /// Returns whether a read from an open object is copied into the destination by the CPU. If so,
+    /// the destination needs no RDMA registration.
     fn read_uses_cpu_copy(&self, handle: &ObjectHandle, length: usize) -> bool {
         length < self.zero_copy_min_bytes.max(1)
             || matches!(handle.mode(), ReadMode::Mapped | ReadMode::RdmaRead)
@@ -479,7 +483,8 @@ impl ClientCore {
             .await
     }
 
-    /// Reads into memory larger than `GET_BYTES_MAX`, restarting if the object is replaced.
+    /// Reads into a destination larger than `GET_BYTES_MAX`, with several GETs. Restarts if the
+    /// object is replaced during the read.
     async fn read_in_chunks(
         &self,
         request: &ReadRequest<'_>,
@@ -498,8 +503,8 @@ impl ClientCore {
         Err(Error::Broken)
     }
 
-    /// Makes one attempt for `read_in_chunks`. Every GET requires the ETag from an initial HEAD, so all
-    /// chunks come from the same version.
+    /// Makes one attempt for `read_in_chunks`. It fetches the ETag with a HEAD, and makes every GET
+    /// conditional on it, so that all chunks come from the same version.
     async fn try_read_in_chunks(
         &self,
         request: &ReadRequest<'_>,
@@ -549,7 +554,8 @@ impl ClientCore {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns the counters of copies and registrations of Python memory, as (name, value) pairs.
+    /// Returns statistics on how Python memory has been copied and registered, as (name, value)
+    /// pairs.
     pub fn counters(&self) -> [(&'static str, u64); 5] {
         let counters = self.client.host_memory_counters();
         [
@@ -590,8 +596,7 @@ impl ClientCore {
 }
 
 impl Drop for ClientCore {
-    /// Shuts down on a separate thread, because the thread that drops the client may hold the GIL,
-    /// and then must not block.
+    /// Shuts down on a separate thread. The current thread may hold the GIL, so it must not block.
     fn drop(&mut self) {
         let Some(shutdown) = self.take_shutdown() else {
             return;

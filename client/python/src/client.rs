@@ -40,11 +40,12 @@ type ObjectPage = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>)
 /// One object version: version id, whether it is the latest, whether it is a delete marker, size,
 /// ETag, and modification time (Unix ms).
 type VersionTuple = (String, bool, bool, u64, String, u64);
-/// One page of a version listing: entries (a key with a version, or a common prefix without one),
-/// and the continuation token.
+/// One page of a version listing: the entries and the continuation token. An entry is either a key
+/// with its version, or a common prefix with `None`.
 type VersionPage = (Vec<(String, Option<VersionTuple>)>, Option<String>);
 
-/// A client. Its methods may be called concurrently from any number of threads.
+/// The client class that Python sees. Its methods may be called concurrently from any number of
+/// threads.
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeClient {
     shared_core: Mutex<Option<Arc<ClientCore>>>,
@@ -221,8 +222,8 @@ impl NativeClient {
             let rest_read_result = core.wait_for_result(py, || {
                 core.read_exact_into(&rest_request, &region, first_chunk.len()..total_len)
             });
-            // Dropping the region deregisters its memory from the RDMA device, which is slow, so
-            // release the GIL.
+            // Dropping the region deregisters its memory from the RDMA device. That is slow, so
+            // release the GIL meanwhile.
             py.detach(move || drop(region));
             match rest_read_result? {
                 Ok(_) => {
@@ -267,8 +268,8 @@ impl NativeClient {
         ))
     }
 
-    /// Reads an object, or a range of it, into the start of `buffer`. Returns the byte count and
-    /// the metadata.
+    /// Reads an object, or a range of it, into the start of `buffer`. Returns the number of bytes
+    /// read and the object's metadata.
     #[allow(clippy::too_many_arguments)] // As above.
     fn get_into(
         &self,
@@ -344,9 +345,9 @@ impl NativeClient {
         Ok((delete_result.version_id, delete_result.is_marker))
     }
 
-    /// Lists up to `most` keys, in order. `token` is the continuation token of the previous page.
-    /// Without a token, the listing starts after the key `after`, or at the first key if that is
-    /// `None` too.
+    /// Lists up to `most` keys, in order. The listing resumes from `token`, the previous page's
+    /// continuation token. Without a token, it starts after the key `after`. Without either, it
+    /// starts at the first key.
     #[allow(clippy::too_many_arguments)] // As above.
     fn list(
         &self,
@@ -384,7 +385,8 @@ impl NativeClient {
         Ok((objects, prefixes, page.next))
     }
 
-    /// Like `list`, for versions and delete markers. A key's newest version comes first.
+    /// Like `list`, but lists versions and delete markers. The versions of each key are listed
+    /// newest first.
     #[allow(clippy::too_many_arguments)] // As above.
     fn list_versions(
         &self,
@@ -457,20 +459,21 @@ impl NativeClient {
         core.wait(py, || core.client.transport())
     }
 
-    /// Returns the counters of copies and registrations of Python memory.
+    /// Returns statistics on how Python memory has been copied and registered for RDMA.
     fn counters(&self, py: Python<'_>) -> PyResult<Vec<(&'static str, u64)>> {
         Ok(self.core(py)?.counters().into())
     }
 
-    /// Releases the cached memory registrations.
+    /// Releases the cached RDMA registrations of Python memory.
     fn release_registrations(&self, py: Python<'_>) -> PyResult<()> {
         let core = self.core(py)?;
         py.detach(|| core.release_registrations());
         Ok(())
     }
 
-    /// In a forked child, abandons the client and returns the inherited file descriptors that the
-    /// child must close. A second call returns an empty list.
+    /// Called in a forked child to abandon the client, which still belongs to the parent. Returns
+    /// the inherited file descriptors that the child must close. A second call returns an empty
+    /// list.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let core = self.shared_core.try_lock().and_then(|mut core| core.take());
         let inherited_fds = core
@@ -481,8 +484,7 @@ impl NativeClient {
         inherited_fds
     }
 
-    /// Closes the client to new calls. The connection closes once the calls in flight have
-    /// completed.
+    /// Rejects new calls, and closes the connection once the calls in flight have completed.
     fn close(&self, py: Python<'_>) {
         if self.is_forked() {
             return;
@@ -526,8 +528,8 @@ impl Drop for NativeClient {
     }
 }
 
-/// If a version is requested, appends a suffix that selects it to the bucket name. The SDK has no
-/// separate argument for the version.
+/// If `version` is given, appends it to the bucket name as a suffix. The SDK's read methods take
+/// the version id in this form, and have no separate argument for it.
 fn bucket_with_version_selector(bucket: &str, version: Option<&str>) -> String {
     version
         .map_or(VersionSelector::None, VersionSelector::Id)

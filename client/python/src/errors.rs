@@ -69,8 +69,8 @@ fn class_name_for_code(code: &str) -> &'static str {
         "BufferTooSmall" => "BufferTooSmall",
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => "Busy",
         "XAmzContentSHA256Mismatch" => "Corrupt",
-        // Only read-only calls fail with `InternalError`. For other calls, the SDK reports
-        // `OutcomeUnknown` instead.
+        // Only read-only calls fail with `InternalError`. For writes, the SDK converts it to
+        // `OutcomeUnknown`.
         "InternalError" | "InsufficientStorage" => "Error",
         _ => "InvalidRequest",
     }

@@ -1,4 +1,8 @@
-//! Open objects: the class `tenfour._native.NativeHandle`, and the functions that create it.
+//! The class `tenfour._native.NativeHandle`, which reads one version of an object like an open
+//! file, and the functions that open objects.
+//!
+//! With the `one_sided` option, the gateway loads the object into its memory. The client then reads
+//! that memory directly, through a shared mapping or RDMA READ.
 
 use crate::batches::ItemOutcome;
 use crate::calls::{ClientCore, ResolvedMemory};
@@ -64,8 +68,8 @@ impl NativeHandle {
             return Ok(PyBytes::new(py, &view).unbind());
         }
         let (bytes, memory) = PythonMemory::new_bytes(py, length as usize)?;
-        // Bypass the registration cache, which would keep the returned `bytes` object alive after
-        // the caller has dropped it.
+        // Bypass the cache of RDMA memory registrations. The cache would keep the returned `bytes`
+        // object alive after the caller has dropped it.
         let region = core.client.adopt(memory);
         let core = &*core;
         core.wait(py, || async move {
@@ -116,8 +120,8 @@ impl NativeHandle {
     }
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        // If `core` fails, there is nothing to close. Either the client is closed, which also
-        // closed its handles, or this is a forked child and the handle belongs to the parent.
+        // `core` fails in two cases, and neither leaves anything to close. If the client is closed,
+        // so are its handles. In a forked child, the handle belongs to the parent.
         let Ok(core) = self.core(py) else {
             return Ok(());
         };

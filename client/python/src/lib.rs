@@ -1,16 +1,16 @@
-//! The compiled part of the Python package: adapts the SDK's client to Python's buffers, exceptions
-//! and threads.
+//! The native extension of the Python package. It adapts the Rust SDK's client to Python's buffers,
+//! exceptions and threads.
 //!
 //! `python/tenfour` is the public API: names, types, defaults and NumPy support. This crate does
 //! not depend on NumPy, and treats an array like any object with the buffer protocol. Calls and
 //! retries behave as in the Rust SDK (`tenfour_client::native`).
 //!
 //! Start reading at `client`, the class that Python sees. The module `calls` transfers object data,
-//! and `waiting` blocks until a call completes. `batches` and `handles` add functions that take a
-//! client.
+//! and `waiting` blocks until a call completes. `batches` transfers many objects in one call, and
+//! `handles` reads objects like open files.
 //!
-//! Invariants: no thread blocks while holding the GIL. A Python object's memory is pinned, by a
-//! buffer export, until no transfer can access it any more (`memory`).
+//! Invariants: no thread blocks while holding the GIL. A Python object's memory stays pinned until
+//! no transfer can access it any more. The `memory` module pins it through the buffer protocol.
 
 mod batches;
 mod calls;

@@ -114,8 +114,8 @@ impl PythonMemory {
         }
     }
 
-    /// Wraps any contiguous object with the buffer protocol. The bytes are used in the order in
-    /// which they lie in memory, even for a Fortran-ordered array.
+    /// Wraps any contiguous object with the buffer protocol. The bytes are used in memory order, so
+    /// a Fortran-ordered array is not transposed.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let py = object.py();
         let view = PyMemoryView::from(object).map_err(|error| not_a_buffer_error(object, error))?;
@@ -144,8 +144,8 @@ impl PythonMemory {
 
     /// Returns the memory, or `None` if it is read-only.
     pub fn as_mut_slice(&mut self) -> Option<&mut [u8]> {
-        // SAFETY: `_owner` keeps the memory in place. Access by other threads leaves the bytes
-        // unspecified, as in `writable_slice`.
+        // SAFETY: `_owner` keeps the memory in place. If other threads access it at the same time,
+        // its contents are unspecified. See `writable_slice`.
         self.is_writable
             .then(|| unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) })
     }
@@ -162,8 +162,8 @@ impl PythonMemory {
                 ffi::PyBytes_FromStringAndSize(std::ptr::null(), python_size),
             )?
         };
-        // SAFETY: `object` is a live `bytes` object. Python allows writing to one created by
-        // `PyBytes_FromStringAndSize(NULL, ..)` until it is shared.
+        // SAFETY: `object` is a live `bytes` object, created by `PyBytes_FromStringAndSize(NULL,
+        // ..)`. Python allows writing to such an object until it is shared.
         let start = unsafe { ffi::PyBytes_AsString(object.as_ptr()) };
         let memory = Self {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
@@ -210,14 +210,14 @@ fn not_a_buffer_error(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
 
 /// Returns a range of `region` as a buffer that a GET can write to.
 pub fn writable_slice(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
-    // SAFETY: Python cannot guarantee that no other thread accesses the object. `HostRegion`'s
-    // contract allows such access, and leaves the bytes unspecified. The bytes are only hashed,
-    // copied and compared, so memory safety does not depend on them.
+    // SAFETY: Python cannot guarantee that no other thread accesses the object. `HostRegion` allows
+    // concurrent access, and only leaves the contents unspecified. Memory safety does not depend on
+    // the contents, which are only hashed, copied and compared.
     unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }
 
 /// Returns a range of `region` as a buffer that a PUT can read from.
 pub fn readable_slice(region: &HostRegion, range: Range<usize>) -> Result<Frozen, Error> {
-    // SAFETY: as above.
+    // SAFETY: see `writable_slice`.
     unsafe { region.frozen(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }

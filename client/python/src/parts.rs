@@ -17,7 +17,7 @@ use tenfour_types::Scaled as _;
 use tenfour_types::limits::PARTS_MAX;
 use tokio::time::{sleep, timeout};
 
-/// How long an abort is retried. Long enough to outlast a gateway restart.
+/// How long to keep retrying the abort of an upload. Long enough to outlast a gateway restart.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between attempts to abort.
 const ABORT_RETRY_DELAY: Duration = Duration::from_millis(200);

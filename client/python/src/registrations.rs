@@ -1,14 +1,16 @@
-//! Caches RDMA memory registrations for later calls with the same memory.
+//! Caches RDMA memory registrations, so that later calls with the same memory need not register it
+//! again. A registered range of memory is called a region.
 //!
-//! Each entry pins its Python object, so that the address cannot be reused for other memory. The
-//! cache is therefore limited in bytes and in entries, and evicts the least recently used entry.
-//! Idle entries also expire, so that an object is freed soon after the program drops it.
+//! Each entry pins its Python object, so that the address cannot be reused for other memory. To
+//! bound the pinned memory, the cache is limited in bytes and in entries, and evicts the least
+//! recently used entry. Idle entries also expire, so that an object is freed soon after the program
+//! drops it.
 //!
 //! While an object is cached, it cannot be resized (`bytearray.extend` raises an exception).
 //! [`RegistrationCache::clear`] releases all entries.
 //!
-//! Invariant: eviction does not end a registration that a transfer is using, since the transfer
-//! holds its own reference.
+//! Invariant: eviction never deregisters a region that a transfer is using, because the transfer
+//! holds its own reference to the region.
 
 use crate::memory::PythonMemory;
 use parking_lot::Mutex;

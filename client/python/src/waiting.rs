@@ -1,9 +1,9 @@
-//! Blocks a Python thread until a call, or a client's shutdown, completes.
+//! Blocks a Python thread until an SDK call, or a client's shutdown, completes.
 //!
-//! Each call runs on the thread that made it; the runtime's threads only serve the connection. The
-//! wait polls for signals, so Ctrl-C interrupts it. Another thread can also interrupt it with a
-//! [`Cancellation`]. After an interruption, the call's memory stays pinned until any transfer in
-//! flight has ended.
+//! The calling thread polls the call's future itself. The Tokio runtime's threads only drive the
+//! connection. While it waits, the calling thread checks for signals, so Ctrl-C interrupts it.
+//! Another thread can also interrupt it with a [`Cancellation`]. After an interruption, the call's
+//! Python buffer stays pinned until any transfer in flight has ended.
 //!
 //! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the Tokio
 //! runtime's `block_on`.
@@ -23,12 +23,12 @@ use tokio::time::timeout;
 
 /// Interval at which a wait checks for signals.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout for each of two shutdown steps: waiting for a closed connection to stop using the
-/// caller's memory, and waiting for the runtime's threads to stop.
+/// Timeout for each of two shutdown steps. The first waits for the closed connection to stop
+/// accessing Python buffers. The second waits for the runtime's threads to stop.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// The cancellation signal for this thread's calls.
+    /// The signal of the `Cancellation` whose `run` method is executing on this thread, if any.
     static CANCEL_SIGNAL: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
@@ -44,8 +44,8 @@ impl Cancellation {
         Self::default()
     }
 
-    /// Runs the Python callable `call` on this thread. While it runs, `cancel` interrupts its SDK
-    /// calls.
+    /// Runs the Python callable `call` on this thread. Any SDK call that it makes can be
+    /// interrupted with `cancel`.
     fn run(&self, call: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         let previous_signal = CANCEL_SIGNAL.replace(Some(self.0.clone()));
         let result = call.call0();
@@ -53,17 +53,17 @@ impl Cancellation {
         result.map(Bound::unbind)
     }
 
-    /// Interrupts the current wait, or the next one if there is none. Calling `cancel` a second
-    /// time also interrupts the wait for the cleanup that follows, such as aborting a multipart
-    /// upload.
+    /// Interrupts the SDK call in progress, or the next one if there is none. An interrupted call
+    /// may still clean up, for example by aborting a multipart upload. A second `cancel` interrupts
+    /// that cleanup too.
     fn cancel(&self) {
         self.0.notify_one();
     }
 }
 
-/// Runs `call` on this thread with the GIL released, until it completes or a Python signal handler
-/// raises an exception. Signal handlers run outside the runtime, so they may make SDK calls of
-/// their own.
+/// Runs `call` on this thread with the GIL released. Returns early if the call is cancelled, or if
+/// a Python signal handler raises an exception. Signal handlers run outside the Tokio runtime's
+/// `block_on`, so they may make SDK calls of their own.
 #[allow(
     clippy::redundant_closure_for_method_calls,
     reason = "passing the method directly does not compile: it is not generic over all lifetimes"
@@ -121,11 +121,11 @@ impl PendingShutdown {
     }
 }
 
-/// Closes the connection, and waits up to `RELEASE_TIMEOUT` for the connection to stop using the
-/// caller's memory.
+/// Closes the connection, and waits up to `RELEASE_TIMEOUT` for it to stop accessing Python
+/// buffers.
 pub fn disconnect(runtime_handle: &Handle, client: &Client) {
     let result =
         runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });
-    // On a timeout, the memory stays pinned until the connection releases it.
+    // A timeout can be ignored, because the buffers stay pinned until the connection releases them.
     drop(result);
 }

@@ -1,8 +1,8 @@
 //! Tests the freshly built Python package, both without a cluster and against one.
 //!
-//! The checks are in Python (`check_arrays.py`, `check_client.py`, `check_gpu.py`). Cargo builds
-//! the library next to this test. The cluster tests also need the `tenfour` binary, which `cargo
-//! test --workspace` builds for the tests of `cli`.
+//! The checks themselves are the `check_*.py` scripts. Cargo puts the extension module in the same
+//! directory as this test binary. The cluster tests also need the `tenfour` binary, which `cargo
+//! test --workspace` builds.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::{Path, PathBuf};
@@ -17,8 +17,8 @@ fn build_dir() -> PathBuf {
         .to_path_buf()
 }
 
-/// Returns the Python interpreter of the virtual environment that `./check` installs. If the
-/// environment is missing, prints a skip notice and returns `None`, or fails in CI.
+/// Returns the Python interpreter of the virtual environment that `./check` installs. In CI, a
+/// missing environment is a failure. Elsewhere, this prints a skip notice and returns `None`.
 fn venv_python() -> Option<PathBuf> {
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
     let try_import = |modules: &str| {

@@ -1,4 +1,7 @@
-//! Bucket operations: create, list and delete.
+//! Creates, lists and deletes buckets.
+//!
+//! Over RDMA, these are sent as object operations (PUT, LIST and DELETE) with a specially encoded
+//! bucket name.
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected_response};
@@ -14,7 +17,8 @@ use tenfour_types::native::{
 };
 
 /// Returns whether `failure` means that the gateway is too old to support bucket operations over
-/// RDMA. Such a gateway rejects them with `InvalidBucketName` even if the name is valid.
+/// RDMA. Such a gateway rejects them with `InvalidBucketName` even if the name is valid. `bucket`
+/// is empty for ListBuckets.
 fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
     failure.error.code() == Some("InvalidBucketName")
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())

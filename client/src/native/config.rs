@@ -9,9 +9,9 @@ use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 /// The configuration of a client.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// The gateways' addresses, in the order in which they are tried. Consecutive `verbs` addresses
-    /// are an exception: the client first tries those whose local RDMA device is close to this
-    /// process's CPUs.
+    /// The gateways' addresses, in the order in which they are tried. Within a run of consecutive
+    /// `verbs` addresses, the client prefers those that it reaches through an RDMA device close to
+    /// this process's CPUs.
     pub endpoints: Vec<Endpoint>,
     /// The user's access key.
     pub access_key: String,
@@ -29,10 +29,10 @@ pub struct ClientConfig {
     /// Over HTTP, the server is not authenticated, nothing is encrypted, and only whole objects are
     /// verified against their checksums. An attacker who can block RDMA can force this fallback.
     pub fallback_http: Option<String>,
-    /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
+    /// Size in bytes of the client's buffer pool, which is registered for RDMA. 64 MiB by default.
     pub pool_bytes: usize,
-    /// Timeout for connecting, including login; 10 s by default. Until the first successful
-    /// connection, it also limits the total time of `Client::connect` and of each call, including
+    /// Timeout for connecting, including login; 10 s by default. Until the client has connected
+    /// once, this also limits the total time of `Client::connect` and of each call, including
     /// retries. A wrong address therefore fails fast.
     pub connect_deadline: Duration,
     /// Response timeout; 120 s by default. If a call gets no response for this long, the client
@@ -44,14 +44,14 @@ pub struct ClientConfig {
     pub retry: RetryPolicy,
     /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the
     /// gateway is on another host and supports encryption. Other connections are encrypted only if
-    /// the gateway requires it. Over `verbs` and `shm` (shared memory), encryption costs an extra
-    /// pass over all data, and a copy of uploaded data.
+    /// the gateway requires it. Over `verbs` and `shm` (shared memory), encryption adds one pass
+    /// over all data, and uploads are also copied once.
     ///
     /// [`WireEncryption::Always`] cannot be combined with `fallback_http`.
     pub encryption: WireEncryption,
     /// A customer-provided key (SSE-C) used to store and read all objects; none by default. The
-    /// cluster does not keep the key, so the objects are unreadable if it is lost. As on S3, a
-    /// client with a key cannot read objects stored without one. Implies
+    /// cluster does not keep the key, so losing it makes the objects unreadable. As on S3, a client
+    /// with a key cannot read objects stored without one. Setting a key implies
     /// [`WireEncryption::Always`].
     pub customer_key: Option<CustomerKey>,
     /// Timeouts and other settings of the transport layer (`verbs`, `shm` and `tcp`).
@@ -114,12 +114,11 @@ impl ClientConfig {
 /// Controls retries; see [`super::retry`] for the rationale.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts per call, including the first. Retries do not count toward this
-    /// limit until the `patience` timeout has passed since the first failure. 5 by default; 1
-    /// disables retries.
+    /// Maximum number of attempts per call, including the first; 5 by default. Retries made within
+    /// `patience` of the first failure are not counted. A value of 1 disables all retries.
     pub attempts_max: u32,
-    /// How long to keep retrying while a gateway is unreachable or unavailable, as during a
-    /// restart. One minute by default.
+    /// The retry timeout: how long to keep retrying while a gateway is unreachable or unavailable,
+    /// as during a restart. One minute by default.
     pub patience: Duration,
     /// Delay before the first retry; it doubles each time, up to one second. 50 ms by default.
     pub pause: Duration,
@@ -143,16 +142,16 @@ impl Default for RetryPolicy {
 /// Selects how the data of a PUT is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PutMode {
-    /// The client writes a small object into a request slot, which takes one round trip. A slot is
-    /// a gateway buffer that the client is given write access to in advance. Larger objects are
+    /// A small object is written into a request slot, which takes one round trip. A request slot is
+    /// a gateway buffer to which the client already has write access. Larger objects are
     /// transferred as with `Pull`.
     #[default]
     Auto,
     /// The client writes into the gateway's memory. A small object goes into a request slot, and a
     /// larger one is written chunk by chunk.
     Push,
-    /// The gateway reads the client's memory. If the buffer is not from the client's pool and the
-    /// gateway cannot read it, the data is transferred as with `Push`.
+    /// The gateway reads the client's memory. The gateway may be unable to read a buffer that is
+    /// not from the client's buffer pool. Such a buffer is transferred as with `Push`.
     Pull,
 }
 
@@ -165,8 +164,8 @@ pub struct PutOptions {
     pub precondition: Precondition,
     /// A checksum of the data, which the gateway verifies and stores.
     pub checksum: Option<Checksum>,
-    /// If `checksum` is not given, the gateway computes and stores a checksum with this algorithm.
-    /// CRC-64/NVME by default.
+    /// The algorithm of the checksum that the gateway computes and stores if `checksum` is not
+    /// given. CRC-64/NVME by default.
     pub keep: Option<ChecksumKind>,
     /// The MD5 of the data, which the gateway verifies.
     pub md5: Option<[u8; 16]>,
@@ -188,7 +187,8 @@ pub struct CompleteOptions {
     pub size: Option<u64>,
 }
 
-/// The destination of a PUT: an object, or a part of an upload.
+/// The destination of a PUT: an object, or a part of a multipart upload. A part is identified by
+/// its upload id and part number.
 #[derive(Clone, Copy)]
 pub(super) enum PutDestination<'a> {
     Object,

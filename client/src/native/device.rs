@@ -1,7 +1,8 @@
 //! Transfers to and from CUDA device memory, such as a training job's tensors.
 //!
 //! With an RDMA NIC, the gateway reads and writes GPU memory in place, and the GPU computes the
-//! data's digest. No data passes through the host. This requires a GPU driver that exports its
+//! data's digest. No data passes through the host. For each request, the client gives the gateway
+//! temporary RDMA access to the memory (a grant). This requires a GPU driver that exports its
 //! memory (DMA-BUF), and a NIC that can register that memory. The client detects support by
 //! attempting the registration.
 //!
@@ -9,8 +10,8 @@
 //! logs the reason for this fallback once. [`super::HostMemoryCounters`] counts both in-place and
 //! copied transfers.
 //!
-//! Invariant: as with host memory (module `host`), the value that owns the GPU memory is dropped
-//! only after all access to the memory has ended.
+//! Invariant: the value that owns the GPU memory is dropped only after all access to the memory has
+//! ended.
 
 use super::config::{GetOptions, PutDestination, PutMode, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
@@ -51,8 +52,8 @@ pub struct DeviceRegion {
 
 struct DeviceAllocation {
     cuda_region: Arc<CudaRegion>,
-    /// The memory as exported through DMA-BUF, so that gateways can be granted access to it. Set on
-    /// first use; `None` if the export failed and the data must be copied instead.
+    /// The memory as exported through DMA-BUF, which lets an RDMA NIC access it. Set on first use.
+    /// Holds `None` if the export failed, in which case data is copied through host memory.
     exported_memory: OnceLock<Option<ExportedRegion>>,
 }
 
@@ -108,9 +109,9 @@ impl DeviceRegion {
         })
     }
 
-    /// Returns a region for the same memory that also owns `guard`. The guard lives as long as the
-    /// returned region or its slices are in use. Other regions of the same memory do not extend its
-    /// life.
+    /// Returns a region for the same memory that also owns `guard`. `guard` is dropped once the
+    /// returned region and its slices are no longer in use, even if other regions of the same
+    /// memory still exist.
     pub fn holding(&self, guard: impl Send + Sync + 'static) -> Self {
         Self {
             keepalive: Some(Arc::new(guard)),
@@ -217,7 +218,7 @@ impl Client {
         }
     }
 
-    /// Stores device memory as a part, like [`Client::upload_part`].
+    /// Uploads device memory as one part of a multipart upload, like [`Client::upload_part`].
     pub async fn upload_part_from_device(
         &self,
         bucket: &str,
@@ -364,8 +365,8 @@ impl Client {
         Ok(split_read.into_result())
     }
 
-    /// Sends a GET in which the gateway writes directly into the GPU memory. Returns `None` if the
-    /// gateway cannot be granted access to that memory.
+    /// Reads with GETs in which the gateway writes directly into the GPU memory. Returns `None` if
+    /// the gateway cannot be granted access to that memory.
     async fn get_in_place(
         &self,
         link: &Arc<Link>,
@@ -509,9 +510,9 @@ impl Client {
         Ok(self.adopt_bytes(host_copy.into_boxed_slice()).freeze())
     }
 
-    /// Exports the region through DMA-BUF, so that the gateway can be granted RDMA access to it
-    /// over the connection `link`. Returns `None` if the data must be copied through host memory
-    /// instead. Logs the reason for that fallback, except for small regions.
+    /// Exports the region through DMA-BUF, so that the gateway can access it over the connection
+    /// `link`. Returns `None` if the data must be copied through host memory instead. Logs the
+    /// reason, unless the region is simply too small.
     async fn export_for_link(
         &self,
         link: &Link,
@@ -574,8 +575,8 @@ impl Client {
     }
 }
 
-/// Returns the grant, or `None` if granting failed but the data can still be copied through host
-/// memory. Any other error is passed on.
+/// Converts the grant errors that still allow a copy through host memory to `Ok(None)`. Other
+/// results pass through.
 fn grant_or_copy_fallback(
     grant: Result<DeviceGrant, GrantError>,
 ) -> Result<Option<DeviceGrant>, Failure> {

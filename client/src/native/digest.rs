@@ -1,4 +1,5 @@
-//! Object digests, computed in chunks so that a call can be cancelled between them.
+//! Digests and checksums of object data. They are computed in chunks, and yield to the runtime in
+//! between, so that a call can be cancelled while it is hashing.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use crc_fast::CrcAlgorithm;
@@ -18,7 +19,8 @@ async fn for_each_chunk_yielding(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
     }
 }
 
-/// The algorithm with which the native protocol verifies the data on a connection.
+/// The hash algorithm that verifies the data sent over a connection of tenfour's native (non-HTTP)
+/// protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DigestKind {
     Blake3,
@@ -124,7 +126,8 @@ mod tests {
         Some(verifier.matches())
     }
 
-    /// Uses the check values from the CRC catalogue, and the SHA-256 of the same input.
+    /// The expected CRCs are the standard check values, that is, the CRCs of the string
+    /// "123456789".
     #[tokio::test]
     async fn verifies_every_checksum_kind_except_sha1() {
         let input = b"123456789";

@@ -17,21 +17,21 @@ pub enum Error {
     /// No gateway could be reached.
     #[error("failed to connect: {0}")]
     Connect(#[source] NotConnected),
-    /// The peer violated the protocol, or did not prove that it knows this user's secret key, as a
-    /// real gateway would.
+    /// The peer violated the protocol, or could not prove that it knows this user's secret key. It
+    /// may not be a real gateway.
     #[error("the gateway failed authentication or violated the protocol: {0}")]
     Untrusted(&'static str),
     /// The gateway rejected the request.
     #[error("{0}")]
     Refused(Refusal),
-    /// The connection broke, an HTTP connection could not be established, or no response arrived in
-    /// time. The request definitely had no effect.
+    /// The request definitely had no effect. The connection broke, an HTTP connection could not be
+    /// established, or no response arrived in time.
     #[error(
         "the connection to the gateway failed or could not be established; nothing was changed"
     )]
     Broken,
-    /// Like `Broken`, but the outcome is unknown: the request was applied either completely or not
-    /// at all.
+    /// The connection broke or timed out, and the request may have taken effect. It was applied
+    /// either completely or not at all.
     #[error(
         "the connection to the gateway failed and the outcome is unknown: the change was applied \
          completely or not at all; read the object to check, or resend the request"
@@ -96,8 +96,8 @@ impl Error {
     }
 }
 
-/// The error for a gateway that could not be reached: a [`ConnectError`], to which it dereferences,
-/// and the gateway's address for the message.
+/// The error for a gateway that could not be reached. It dereferences to the underlying
+/// [`ConnectError`], and adds the gateway's address to its message.
 #[derive(Debug, Clone)]
 pub struct NotConnected {
     endpoint: Option<Endpoint>,

@@ -1,9 +1,12 @@
-//! Open objects. An [`ObjectHandle`] refers to one version of an object, as a file descriptor
+//! Object handles. An [`ObjectHandle`] refers to one version of an object, as a file descriptor
 //! refers to a file, and reads any range of it.
 //!
 //! A version is *pinned* if the gateway keeps it readable, even after an overwrite or a delete. It
 //! is *loaded* if the gateway also holds a copy of it in memory. The client reads that copy
-//! one-sided, that is, without sending a request. A read works in one of these ways ([`ReadMode`]):
+//! one-sided, that is, without sending a request. The gateway may *withdraw* the copy, which ends
+//! the client's access to it.
+//!
+//! A read works in one of these ways ([`ReadMode`]):
 //!
 //! - `Mapped` (loaded, over `shm`): copies from a read-only mapping, or returns a view of it.
 //! - `RdmaRead` (loaded, over `verbs`): posts an RDMA READ.
@@ -37,7 +40,8 @@ use tenfour_types::native::handles::{NO_SUCH_HANDLE, ONE_SIDED_UNAVAILABLE};
 use tenfour_types::native::{self, Conditions, ObjectInfo, Refusal, Retry, Tag};
 use tokio::time::Instant;
 
-/// Maximum size of a request whose data is staged in a buffer of the client's pool.
+/// Maximum size of one request in `read_at`, which receives the data into a buffer from the
+/// client's pool and then copies it out.
 const STAGING_BYTES_MAX: usize = 8 << 20;
 /// After a gateway withdraws its in-memory copy of an object, the client waits at least this long
 /// before asking it to load the object again.
@@ -56,19 +60,19 @@ struct HandleInner {
     key: String,
     object: ObjectInfo,
     options: OpenOptions,
-    /// How reads reach the opened version: pinned by a gateway session, or unpinned. `None` once
-    /// the handle is closed.
+    /// The gateway session that pins the version, or what is needed to read it unpinned. `None`
+    /// once the handle is closed.
     binding: RwLock<Option<Arc<Binding>>>,
     /// Held while the object is opened again, so that concurrent reads do that only once.
     reopen_lock: tokio::sync::Mutex<()>,
-    /// Held while asking the gateway to load the object. A second, concurrent load would replace
-    /// the RDMA read grants that the first one returned.
+    /// Held while asking the gateway to load the object. Each load returns RDMA read permissions
+    /// (grants), and a concurrent second load would invalidate those of the first.
     load_lock: tokio::sync::Mutex<()>,
     /// Whether a load was ever requested. If so, the object is loaded again after it is reopened.
     load_requested: AtomicBool,
     gateway_copy: RwLock<Option<Arc<LoadedCopy>>>,
-    /// Earliest time to load the object again, set when the gateway withdraws its in-memory copy.
-    /// After this time, the next read that succeeds through a request starts the load.
+    /// Earliest time to load the object again. Set when the gateway withdraws its in-memory copy.
+    /// After this time, the next successful read request starts a load in the background.
     reload_at: RwLock<Option<Instant>>,
     checksum_mismatch_count: AtomicU64,
 }
@@ -182,9 +186,9 @@ impl ObjectHandle {
             unmap_signal,
         );
         replace_locked(&inner.gateway_copy, Some(Arc::new(load_future.await?)));
-        // Once the gateway withdraws its in-memory copy, it counts that memory as free, but our
-        // mapping would keep the memory allocated. Spawn a task that unmaps the copy, even if the
-        // handle is idle.
+        // When the gateway withdraws its in-memory copy, it counts that memory as free. But the
+        // memory stays allocated while this client has it mapped. Spawn a task that unmaps the copy
+        // promptly, even if the handle is idle.
         let inner = Arc::downgrade(inner);
         tokio::spawn(async move {
             let _ = unmap_receiver.await;
@@ -228,10 +232,10 @@ impl ObjectHandle {
     }
 
     /// A synchronous [`ObjectHandle::read_at`] for a mapped object. Returns `None` if the object is
-    /// not mapped or its data fails verification; the caller must then use `read_at`.
+    /// not mapped or its data fails verification. The caller must then use `read_at`.
     ///
-    /// A task on the client's runtime receives the gateway's revocations. While that runtime is not
-    /// running, this function does not notice that access was revoked.
+    /// This function notices that the gateway has withdrawn its copy only while the client's Tokio
+    /// runtime is running, because a task on that runtime receives the notification.
     pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         let length = self.clamp_length(offset, destination.len());
         let is_valid = self
@@ -240,8 +244,8 @@ impl ObjectHandle {
         self.report_if_invalid(is_valid).then_some(length)
     }
 
-    /// Like [`ObjectHandle::read_at`], into a buffer that the gateway can write directly. The
-    /// buffer is returned in the same way as by [`Client::get_object`].
+    /// Like [`ObjectHandle::read_at`], but reads into a buffer that the gateway can write to
+    /// directly. The buffer is returned with the result, as in [`Client::get_object`].
     pub async fn read_into(
         &self,
         offset: u64,
@@ -341,11 +345,11 @@ impl ObjectHandle {
         is_valid
     }
 
-    /// Reads from the loaded copy, and returns the length. Returns `None` if the data must be read
-    /// with a request instead.
+    /// Reads from the gateway's in-memory copy, and returns the number of bytes read. Returns
+    /// `None` if the data must be read with a request instead.
     async fn read_one_sided(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         // Yield occasionally. Mapped reads never wait, so a loop of them would starve the task that
-        // receives the gateway's revocations.
+        // learns when the gateway withdraws its copy.
         tokio::task::coop::consume_budget().await;
         if let Some(length) = self.try_read_at(offset, destination) {
             return Some(length);

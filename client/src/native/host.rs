@@ -1,5 +1,5 @@
-//! Transfers that use caller-owned memory, such as a training job's, instead of buffers from the
-//! client's pool. Whether the CPU copies the data depends on the transport:
+//! Transfers that use caller-owned memory, such as a training job's arrays, instead of buffers from
+//! the client's pool. Whether the CPU copies the data depends on the transport:
 //!
 //! - Over `verbs`, the gateway's RDMA device reads and writes the memory in place, with no CPU
 //!   copy. If the memory cannot be registered, PUTs and GETs are staged through a pool buffer.
@@ -8,14 +8,14 @@
 //! - Over `shm`, the gateway cannot read the memory, so a PUT is staged through a pool buffer in
 //!   chunks.
 //!
-//! A PUT of a small object is written to a slot: a gateway buffer that the client is given write
-//! access to in advance.
+//! For a small PUT, the client instead writes the data into a gateway buffer to which it already
+//! has write access.
 //!
-//! Invariant: however a call ends, the memory is kept alive until nothing can access it. A grant
-//! (the gateway's remote access right) keeps the memory alive until the gateway has responded or
-//! the connection is dead; see `link`. The transport keeps the memory alive until the RDMA device
-//! has released it; see `tenfour_rdma::HostRegion`. Dropping a future or interrupting a thread only
-//! abandons the response.
+//! Invariant: however a call ends, the memory stays alive until nothing can access it. Two owners
+//! ensure this. The gateway's remote access right (a grant) holds the memory until the gateway has
+//! responded or the connection is dead; see `link`. The transport holds the memory until the RDMA
+//! device has released it; see `tenfour_rdma::HostRegion`. Dropping a future or interrupting a
+//! thread only abandons the response.
 
 use super::config::GetOptions;
 use super::error::{Failure, unexpected_response};
@@ -38,7 +38,7 @@ const STAGED_READ_CHUNK_BYTES: usize = 512 << 10;
 /// The only transport that transfers caller-owned memory without a CPU copy.
 const ZERO_COPY_TRANSPORT: &str = "verbs";
 
-/// Counters of transfers with caller-owned memory.
+/// Statistics on transfers to and from caller-owned memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HostMemoryCounters {
     /// Transfers that an RDMA device made in place, with no CPU copy.
@@ -54,10 +54,10 @@ pub struct HostMemoryCounters {
 }
 
 impl Client {
-    /// Makes caller-owned memory usable in this client's calls, through buffers created from the
-    /// returned region. The memory is registered with an RDMA device on first use, and stays
-    /// registered while the region lives. If you reuse the memory, keep the region, so that the
-    /// memory is registered only once.
+    /// Wraps caller-owned memory in a region, from which buffers for this client's calls can be
+    /// created. The memory is registered with an RDMA device on first use, and stays registered
+    /// while the region lives. If you reuse the memory, keep the region, so that the memory is
+    /// registered only once.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         self.inner.domain.pool().adopt(memory)
     }
@@ -79,8 +79,8 @@ impl Client {
         }
     }
 
-    /// Counts the bytes of a call with caller-owned memory as copied, unless its transport is
-    /// zero-copy.
+    /// Adds a call's bytes to `copied_bytes`, if the call used caller-owned memory over a transport
+    /// that copies.
     pub(super) fn record_transfer_if_copied(
         &self,
         is_caller_memory: bool,

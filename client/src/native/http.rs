@@ -1,9 +1,9 @@
-//! The SDK's calls over HTTP, for when RDMA is unavailable. Bodies are copied once, to or from the
-//! caller's buffers.
+//! Implements the SDK's calls over HTTP, as a fallback when RDMA is unavailable. Bodies are copied
+//! once, to or from the caller's buffers.
 //!
-//! The signature covers all headers and the SHA-256 of uploaded data, so the gateway stores exactly
-//! what was sent. A read is verified only if it covers the whole object and the object has a
-//! full-object checksum; for ranges, only the length is checked.
+//! The SigV4 signature covers all headers and the SHA-256 of uploaded data, so the gateway stores
+//! exactly what was sent. A read is verified only if it covers the whole object and the object has
+//! a full-object checksum. For a ranged read, only the length is checked.
 
 mod error;
 pub(super) mod headers;
@@ -116,7 +116,8 @@ impl HttpClient {
         })
     }
 
-    /// Returns whether a server has ever responded at this address.
+    /// Returns whether any request to this endpoint has ever received a response, even an error
+    /// status.
     pub(super) fn server_has_responded(&self) -> bool {
         self.server_has_responded.load(Ordering::Relaxed)
     }
@@ -132,7 +133,8 @@ impl HttpClient {
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
             self.server_has_responded.store(true, Ordering::Relaxed);
         }
-        // Log the cause: the address may be wrong, and the caller sees only `Error::Broken`.
+        // The caller sees only `Error::Broken`, so log the cause here. It may show that the address
+        // is wrong.
         if let Err(error @ ClientError::Unreachable(_)) = &response
             && !self.server_has_responded()
         {
@@ -203,8 +205,8 @@ impl HttpClient {
         })
     }
 
-    /// Returns an object's metadata. As in the native protocol, a user who lacks permission to use
-    /// the object's encryption key gets the metadata without the checksums.
+    /// Returns an object's metadata. If the user may not use the object's encryption key, the
+    /// checksums are omitted, as they are over RDMA.
     pub(super) async fn head(
         &self,
         bucket: &str,
@@ -217,9 +219,9 @@ impl HttpClient {
                 false,
             )
             .await;
-        // The request asks for checksums, which needs access to the object's encryption key. That
-        // alone may have caused the rejection. A HEAD error has no body that gives the reason, so
-        // retry without checksums.
+        // Reading an object's checksums requires access to its encryption key, so asking for them
+        // may have caused the rejection. A HEAD error has no body that would confirm this. Retry
+        // without asking for checksums.
         let may_lack_key_access = |failure: &Failure| {
             matches!(
                 failure.error.code(),
@@ -285,8 +287,8 @@ impl HttpClient {
         request.body_sha256 = Some(sha256_digest(body).await);
         request.body = Body::from(Bytes::from_owner(body.clone()));
         let response = self.send(request, true).await?;
-        // A response without an ETag cannot have come from an S3 server (it may be a proxy's), so
-        // the PUT's outcome is unknown.
+        // An S3 server always sends an ETag. A response without one may come from a proxy, so the
+        // PUT's outcome is unknown.
         let headers = response.headers();
         let etag = etag_from_headers(headers).ok_or_else(|| Failure::connection_broken(true))?;
         Ok((
@@ -340,8 +342,8 @@ impl HttpClient {
         xml::parse_buckets(&text).ok_or_else(unexpected_response)
     }
 
-    /// Returns one page of versions, and the continuation token. The token is the version id marker
-    /// and the key marker, joined by a space.
+    /// Returns one page of versions, and the continuation token. The token is S3's
+    /// `NextVersionIdMarker` and `NextKeyMarker`, joined by a space.
     pub(super) async fn list_versions(
         &self,
         bucket: &str,
@@ -499,8 +501,8 @@ impl HttpClient {
         let response = self.send(request, true).await?;
         let completed_version_id = version_id_from_headers(response.headers());
         let text = read_response_text(response, true).await?;
-        // If completion is slow, the server sends status 200 before it has finished, and reports
-        // any error in the body.
+        // CompleteMultipartUpload can fail with status 200. If it is slow, the server sends the
+        // status before it has finished, and reports any error in the body.
         if let Some(code) = element_text(&text, "Code") {
             return Err(rejection_from_code(
                 code,

@@ -1,9 +1,12 @@
-//! A link: one connection to a gateway, from login to close. The link tracks each outstanding
-//! request by id until its response arrives.
+//! A link is one connection to a gateway, from login to close. It tracks each outstanding request
+//! by id until the response arrives.
 //!
-//! Invariant: a request's grants (the gateway's remote access to client memory) stay valid until
-//! the gateway has responded or the connection is dead. Revoking a grant that the gateway still
-//! uses would fail every other request on the connection.
+//! A grant gives the gateway RDMA access to client memory for one request. A slot is a gateway
+//! buffer for small PUTs, to which the client is given write access in advance.
+//!
+//! Invariant: a request's grants stay valid until the gateway has responded or the connection is
+//! dead. Revoking a grant that the gateway still uses would fail every other request on the
+//! connection.
 
 mod call;
 mod encryption;
@@ -49,8 +52,8 @@ const SECONDS_PER_DAY: u64 = 24 * 3600;
 
 /// What a pending request receives: a message from the gateway, or the loss of the connection.
 pub(super) enum RequestEvent {
-    /// The index of a chunk of a `PutMode::Push` PUT, and the gateway memory that the client must
-    /// write that chunk to.
+    /// In a `PutMode::Push` PUT, the gateway is ready for a chunk. Holds the chunk's index, and the
+    /// gateway memory that the client must write it to.
     ChunkDestination(u32, Remote),
     /// The next entries of an object listing.
     Entries(Vec<Entry>),
@@ -58,8 +61,8 @@ pub(super) enum RequestEvent {
     Versions(Vec<VersionEntry>),
     /// The results of the next items of a batch.
     ItemResults(Vec<ItemResult>),
-    /// In a direct read (storage nodes write straight to the client), the chunks that the gateway
-    /// has assigned to nodes. The client must reply with a grant for each.
+    /// The gateway has assigned these chunks of a read to storage nodes, which will write them
+    /// straight to the client (a direct read). The client must reply with a grant for each chunk.
     Assigned(Vec<Chunk>),
     /// In a direct read, consecutive chunks have been written to the client's buffer. Holds the
     /// first chunk's offset, and each chunk's digest.
@@ -95,9 +98,10 @@ impl RequestGrants {
     }
 }
 
-/// Tracks an open object that the gateway has loaded into its memory for one-sided reads. Dropping
-/// the guard marks that loaded copy as withdrawn, so that reads stop using it. The guard is dropped
-/// when the gateway withdraws the copy, the object handle is closed, or the connection ends.
+/// Represents the gateway's in-memory copy of an open object, which the client reads without
+/// sending requests (one-sided). Dropping the guard sets `is_withdrawn`, so that reads stop using
+/// the copy. The guard is dropped when the gateway withdraws the copy, the object handle is closed,
+/// or the connection ends.
 pub(super) struct LoadedCopyGuard {
     pub(super) is_withdrawn: Arc<AtomicBool>,
     /// Dropping this sender wakes the task that unmaps the copy.
@@ -123,15 +127,19 @@ impl From<UnsentRequest> for Failure {
 }
 
 pub(super) struct PendingRequest {
-    /// Sends events to the caller. The channel is unbounded, but the protocol limits its length.
-    /// Besides the final response, it holds at most one of: 4 chunk destinations, 16 listing
-    /// messages, the results of one batch, or one message per stripe in flight in a direct read.
+    /// Sends events to the caller. The channel is unbounded, but the protocol limits how many
+    /// events can be queued. Besides the final response, the limit is:
+    ///
+    /// - 4 chunk destinations for a PUT;
+    /// - 16 messages for a listing;
+    /// - the results of one batch;
+    /// - one message per stripe in flight for a direct read.
     pub(super) event_tx: mpsc::UnboundedSender<RequestEvent>,
     pub(super) grants: RequestGrants,
     pub(super) _request_permit: OwnedSemaphorePermit,
 }
 
-/// The part of a link that the calls share with the receive task.
+/// The part of a link that is shared between its calls and its receive task.
 pub(super) struct LinkCore {
     pub(super) connection: Connection,
     state: Mutex<LinkState>,
@@ -148,11 +156,11 @@ pub(super) struct LinkState {
     pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
-    /// The time since which the gateway has sent only `ServiceUnavailable` responses. `None` if its
-    /// last response was something else.
+    /// When the gateway's current run of `ServiceUnavailable` responses started. `None` if its last
+    /// response was something else.
     pub(super) unavailable_since: Option<Instant>,
-    /// The gateway's in-memory copies of open objects that this client may read one-sided, by
-    /// object handle id.
+    /// The gateway's in-memory copies that this client may currently read, keyed by object handle
+    /// id.
     pub(super) loaded_copies: HashMap<u64, LoadedCopyGuard>,
     last_request_id: u32,
 }
@@ -341,8 +349,8 @@ impl Link {
         &self.core.transport_name
     }
 
-    /// Adds a request to the table of pending requests, without sending it. Waits if the gateway's
-    /// limit on requests in flight has been reached.
+    /// Adds a request to the table of pending requests, without sending it. First waits until the
+    /// number of requests in flight is below the gateway's limit.
     pub(super) async fn register_call(
         self: &Arc<Self>,
         grants: RequestGrants,
@@ -382,8 +390,7 @@ impl Link {
         })
     }
 
-    /// Takes a free slot, if any. A slot is a gateway buffer for small PUTs, to which the client is
-    /// given write access in advance.
+    /// Takes a free slot for a small PUT, if there is one.
     pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
         let slot = self.core.lock_state().free_slots.pop()?;
         Some(SlotGuard {
@@ -421,7 +428,7 @@ impl Link {
 
     /// Writes a request message, followed by the object's data, to a slot in the gateway's memory.
     /// Both are first copied into `staging_buffer`, whose length must be exactly
-    /// `slot_body_offset(message.len()) + content.len()`.
+    /// `slot_body_offset(message.len()) + object_data.len()`.
     async fn write_slot(
         &self,
         mut staging_buffer: Buffer,
@@ -472,9 +479,9 @@ impl Link {
     }
 }
 
-/// Reserves a slot for one request. If the guard is dropped before the slot is written, the slot
-/// goes back on the free list. Otherwise the slot would leak: the gateway hands a slot back only
-/// when it replies to a request that was written to that slot.
+/// Reserves a slot for one request. If the guard is dropped before the slot is written, it puts the
+/// slot back on the free list. A written slot comes back from the gateway, with the reply to its
+/// request.
 pub(super) struct SlotGuard<'a> {
     core: &'a LinkCore,
     slot: RequestSlot,

@@ -35,8 +35,8 @@ impl Client {
     }
 
     /// Lists keys, and passes the entries to `on_entries` in batches as they arrive. A slow
-    /// callback applies backpressure to the gateway. Failures are retried only until the first call
-    /// of `on_entries`. Returns the continuation token, if there are more keys.
+    /// callback applies backpressure to the gateway. Once `on_entries` has been called, failures
+    /// are no longer retried. Returns the continuation token, if there are more keys.
     pub async fn list_each(
         &self,
         bucket: &str,
@@ -85,9 +85,11 @@ impl Client {
             .await
     }
 
-    /// Streams a listing of objects or versions. `on_event` consumes an event's entries and returns
-    /// their number, or returns `None` for an unexpected kind of event. Returns the continuation
-    /// token and the transports used.
+    /// Streams a listing of objects or versions. Returns the continuation token and the transports
+    /// used.
+    ///
+    /// `on_event` consumes an event's entries, and returns how many there were. It returns `None`
+    /// for an unexpected kind of event.
     pub(super) async fn stream_listing_over_rdma(
         &self,
         link: &Arc<Link>,

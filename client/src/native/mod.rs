@@ -94,14 +94,14 @@ struct ClientInner {
     shared_link: Mutex<SharedLink>,
     /// Bytes copied to or from caller memory.
     copied_bytes: AtomicU64,
-    /// The CUDA devices that hold memory which the caller has passed to this client.
+    /// The CUDA devices whose memory the caller has passed to this client.
     cuda_devices: CudaDevices,
 }
 
 impl Client {
     /// Registers the buffer pool and connects to the first reachable gateway. If none is reachable,
-    /// the client falls back to HTTP. Without an HTTP address, it retries for up to
-    /// [`ClientConfig::connect_deadline`].
+    /// the client falls back to HTTP. If no HTTP address is configured, it instead retries for up
+    /// to [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
         config.endpoints = sort_nearest_first(config.endpoints);
@@ -124,8 +124,8 @@ impl Client {
         if providers.is_empty()
             || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))
         {
-            // The buffer pool belongs to the RDMA `Domain`, which needs at least one transport
-            // provider. So add TCP, even if all calls go over HTTP.
+            // The buffer pool belongs to the RDMA `Domain`, and a domain cannot be opened without a
+            // working transport. TCP always works, so add it, even if all calls will go over HTTP.
             providers.push(Provider::Tcp);
         }
         let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);

@@ -1,5 +1,5 @@
-//! The client's connections to storage nodes, for direct reads: the nodes write chunks of the
-//! object straight to the client. The connections belong to one gateway session.
+//! The client's connections to storage nodes. They are used for direct reads, in which the nodes
+//! write chunks of an object straight to the client. The connections belong to one gateway session.
 //!
 //! The client connects to a node the first time the gateway assigns a chunk to that node. If that
 //! fails, the gateway relays the node's chunks, and the client retries the connection with
@@ -17,8 +17,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// Timeout for connecting to one endpoint of a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long reads wait for a connection attempt before they let the gateway relay the node's
-/// chunks. They do not wait at all if the previous attempt failed.
+/// How long a read waits for a connection attempt. After that, it lets the gateway relay the node's
+/// chunks. It does not wait at all if the previous attempt failed.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Initial and maximum delay before another attempt to connect to a node.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
@@ -30,7 +30,7 @@ pub(super) struct NodeLink {
     pub(super) connection_id: u64,
 }
 
-/// All of one session's connections to nodes.
+/// A gateway session's connections to all storage nodes.
 pub(super) struct NodeLinks {
     domain: Domain,
     direct_read_offer: DirectReadOffer,
@@ -52,7 +52,8 @@ struct NodeState {
     /// The start time of the last connection attempt, and a channel that closes when the attempt
     /// ends.
     connect_attempt: Option<(Instant, watch::Receiver<()>)>,
-    /// After a failure: the current backoff, and when it ends.
+    /// Set after a failure. Holds the current backoff delay, and the time at which the next attempt
+    /// is allowed.
     backoff: Option<(Duration, Instant)>,
 }
 
@@ -119,9 +120,10 @@ impl NodeLinks {
     }
 
     /// Starts a connection attempt, unless the node is connected, is in backoff, or already has a
-    /// running attempt. Returns the running attempt, for reads to wait on. Returns `None` if there
-    /// is none. Also returns `None` if the previous attempt failed, so that reads do not wait for a
-    /// node that is probably down.
+    /// running attempt.
+    ///
+    /// Returns the running attempt, if any, for reads to wait on. If the previous attempt failed,
+    /// returns `None` instead, so that reads do not wait for a node that is probably down.
     fn start_connecting(
         self: &Arc<Self>,
         node_id: NodeId,
@@ -151,8 +153,8 @@ impl NodeLinks {
 
     async fn connect_to_node(&self, node_id: NodeId, endpoints: &[String]) -> Option<NodeLink> {
         let ticket = self.direct_read_offer.ticket;
-        // Pick the first endpoint from the session id. The id is random, so clients spread evenly
-        // over a node's equivalent endpoints.
+        // Use the session id to choose which endpoint to try first. The id is random, so clients
+        // spread evenly over a node's equivalent endpoints.
         let start_index = usize::from(ticket.session as u16) + node_id.0 as usize;
         for endpoint in self.domain.candidate_endpoints(endpoints, start_index) {
             let options = ConnectOptions {

@@ -214,11 +214,11 @@ impl Client {
             .map(drop)
     }
 
-    /// Like `delete_object`, but deletes one version if `bucket` ends in a `VersionSelector` suffix
-    /// that names it.
+    /// Like `delete_object`, but `bucket` may end in a `VersionSelector` suffix, as in
+    /// `photos?versionId=…`. In that case, only that version is deleted.
     ///
-    /// Set `is_permanent_delete` when deleting any version except the `null` version. Such a
-    /// version's id is never reused, so the request is safe to retry.
+    /// Set `is_permanent_delete` when deleting any version except the `null` version. Other version
+    /// ids are never reused, so such a delete is safe to retry.
     pub(super) async fn delete_object_or_version(
         &self,
         bucket: &str,
@@ -268,7 +268,8 @@ impl Client {
         }
     }
 
-    /// Sends a request that transfers no data and has a single response message.
+    /// Sends a request that transfers no object data and has a single response message. If
+    /// `is_mutation` is set, a broken connection is reported as an unknown outcome.
     pub(super) async fn send_simple_request(
         &self,
         link: &Arc<Link>,

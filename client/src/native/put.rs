@@ -1,5 +1,8 @@
-//! Uploads of objects and parts, in one of three modes: inline (the body is sent with the request),
-//! push (the client WRITEs the body to the gateway), or pull (the gateway READs it).
+//! Uploads objects and parts. Over RDMA, the body is transferred in one of three modes:
+//!
+//! - inline: it is sent together with the request;
+//! - push: the client writes it to the gateway with RDMA WRITEs;
+//! - pull: the gateway fetches it with RDMA READs.
 
 use super::config::{PutDestination, PutMode, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
@@ -38,8 +41,8 @@ impl Client {
             .0)
     }
 
-    /// Like `put_object`, but `bucket` may end in a `VersionSelector` suffix, and the version id is
-    /// returned too.
+    /// Like `put_object`, but also returns the version id. `bucket` may end in a `VersionSelector`
+    /// suffix, which asks the gateway to report that id.
     pub(super) async fn put_with_version_selector(
         &self,
         bucket: &str,
@@ -264,8 +267,8 @@ impl PutAttempt<'_> {
                 .grant_read(self.body.clone(), range, GRANT_TTL);
             let grant = match grant {
                 Ok(grant) => grant,
-                // Fall back to push: the gateway cannot READ over an encrypted connection, or from
-                // some kinds of caller memory.
+                // Fall back to push. The gateway cannot use RDMA READ over an encrypted connection,
+                // or on some kinds of caller-owned memory.
                 Err(GrantError::NotShared) => return self.send_in_push_mode().await,
                 Err(GrantError::NoResources) if self.body.is_externally_owned() => {
                     return self.send_in_push_mode().await;
@@ -326,8 +329,8 @@ impl PutAttempt<'_> {
     }
 }
 
-/// Waits for the response to a PUT whose whole body the gateway has received or can read. A broken
-/// connection then leaves the outcome unknown.
+/// Waits for the response to a PUT. The gateway must already have the whole body, or be able to
+/// read it. It may therefore commit at any time, so a broken connection leaves the outcome unknown.
 pub(super) async fn await_put_response(
     client: &Client,
     link: &Link,

@@ -46,7 +46,7 @@ impl SplitRead {
         })
     }
 
-    /// Splits the range into chunks, given as offsets in the caller's buffer.
+    /// Splits the read into chunks, and returns each chunk's range in the caller's buffer.
     pub(super) fn chunk_ranges(
         &self,
         max_chunk_bytes: usize,
@@ -113,8 +113,8 @@ impl SplitRead {
 }
 
 impl Client {
-    /// Reads an object that is too large for one GET directly into the buffer, in ranges of at most
-    /// `max_chunk_bytes` bytes.
+    /// Reads an object that is too large for one GET, in chunks of at most `max_chunk_bytes`. Each
+    /// chunk goes directly into its place in `destination`.
     pub(super) async fn get_by_ranges(
         &self,
         link: &Arc<Link>,

@@ -5,7 +5,7 @@ use super::error::{Failure, unexpected_response};
 use tenfour_types::native::{Entry, ObjectInfo, Range, VersionEntry};
 use tenfour_types::{Checksum, ETag};
 
-/// The transports that carried a call.
+/// The transports that carried a call's data on each of its two hops.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Served {
     /// Transport between client and gateway: `shm`, `tcp`, `verbs` or `http`.
@@ -86,7 +86,8 @@ pub struct Bucket {
 pub struct ListedVersions {
     /// Versions, delete markers and common prefixes, ordered by key and then newest first.
     pub entries: Vec<VersionEntry>,
-    /// Continuation token (`From::Token`), if there are more entries.
+    /// The continuation token, if there are more entries. Pass it as `From::Token` to get the next
+    /// page.
     pub next: Option<String>,
 }
 
@@ -95,7 +96,8 @@ pub struct ListedVersions {
 pub struct Listed {
     /// Keys and common prefixes, in order.
     pub entries: Vec<Entry>,
-    /// Continuation token (`From::Token`), if there are more entries.
+    /// The continuation token, if there are more entries. Pass it as `From::Token` to get the next
+    /// page.
     pub next: Option<String>,
     /// The transports used.
     pub served: Served,

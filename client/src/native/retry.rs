@@ -1,19 +1,19 @@
 //! Retry policy: which failed calls are retried, and why that is safe.
 //!
 //! An attempt had no effect if it failed *before* its request was sent, or if the gateway rejected
-//! it with a retryable error. Any call can then be retried. The same holds for a push-mode PUT that
-//! broke before its last chunk was written, because the gateway commits nothing until it has every
-//! byte.
+//! it with a retryable error. Any call can then be retried. A PUT in which the client writes the
+//! chunks (push mode) also had no effect if it failed before its last chunk. The gateway commits
+//! nothing until it has every byte.
 //!
 //! The outcome is unknown if the connection broke *after* the request was sent, or if the gateway
-//! reports it as unknown. The change was then applied completely or not at all, or may still be
-//! applied. These calls are still retried:
+//! reports it as unknown. The change is atomic, but it may have been applied, or may still be
+//! applied later. These calls are retried nevertheless:
 //!
 //! - GET, HEAD and LIST: they change nothing.
 //! - PUT or DELETE with `If-Match`, and PUT with `If-None-Match: *`: if another client wrote in
-//!   between, the retry's precondition fails. It still passes if that client restored exactly the
-//!   state in the precondition, since ETags depend only on content. The caller has agreed to
-//!   replace that state.
+//!   between, the retry's precondition fails. The exception is a client that restored exactly the
+//!   state that the precondition expects, since ETags depend only on content. That is harmless,
+//!   because the caller has agreed to replace that state.
 //! - DELETE of a specific version: it cannot remove another client's newer version.
 //! - UploadPart: it stores the same bytes under the same part number, and only the upload's creator
 //!   uses the upload id.
@@ -22,17 +22,19 @@
 //! - CreateMultipartUpload: the first attempt may leave an orphaned upload, which holds no data. It
 //!   is removed with the bucket, or by listing and aborting it.
 //!
-//! A PUT or DELETE without a precondition, or a PUT with `If-Match: *`, could undo another client's
-//! acknowledged write. It is retried only with `RetryPolicy::overwrite`. Otherwise the caller gets
-//! [`super::Error::OutcomeUnknown`].
+//! Retrying a PUT or DELETE without a precondition could undo another client's acknowledged write.
+//! So could retrying a PUT with `If-Match: *`. These calls are retried only if
+//! `RetryPolicy::overwrite` is set. Otherwise the caller gets [`super::Error::OutcomeUnknown`].
 //!
-//! Each item of a batch is retried like the single call. Only the items that failed are sent again.
+//! Each item of a batch is retried like the corresponding single-object call. Only the items that
+//! failed are sent again.
 //!
-//! Once an attempt has had an unknown outcome, a rejection of a later attempt does not show whether
-//! the earlier one was applied. A precondition may fail because of the first attempt or because of
-//! another client, and the user may have been disabled in between. The caller therefore gets
-//! [`super::Error::OutcomeUnknown`]. Two cases count as success instead: a delete or abort that
-//! finds nothing left to remove, and a `create_bucket` that gets `BucketAlreadyOwnedByYou`.
+//! If one attempt has an unknown outcome and a later one is rejected, it remains unknown whether
+//! the first was applied. For example, a precondition may fail because of the first attempt, or
+//! because of another client. The user may also have been disabled between the attempts. The caller
+//! therefore gets [`super::Error::OutcomeUnknown`]. Two cases count as success instead: a delete or
+//! abort that finds nothing left to remove, and a `create_bucket` that gets
+//! `BucketAlreadyOwnedByYou`.
 //!
 //! A gateway restart takes seconds. So for a period after the first failure
 //! (`RetryPolicy::patience`), retries do not count against the attempt limit. Until the client has
@@ -138,9 +140,9 @@ impl RetryState {
 impl Client {
     /// Repeats a call until it succeeds, fails permanently, or runs out of attempts.
     ///
-    /// `attempt_once` is deliberately a closure that returns a future, and not an `AsyncFnMut`.
-    /// With an async closure that borrows, the compiler cannot prove that the call's future is
-    /// `Send`, so callers could not spawn it.
+    /// `attempt_once` is deliberately a closure that returns a future, and not an `AsyncFnMut`. If
+    /// an async closure borrows its environment, the compiler cannot prove that the resulting
+    /// future is `Send`. Callers could then not spawn the call.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         retry_state: &mut RetryState,

@@ -1,8 +1,8 @@
 //! Establishes and replaces the gateway connection (`Link`) that all calls of a client share.
 //!
-//! A single task connects on behalf of all waiting calls. A call waits only briefly if it has a
-//! fallback: HTTP, or the old connection that is being replaced. Calls in flight on a replaced
-//! connection run to completion on that connection.
+//! A single task connects on behalf of all waiting calls. A call may have a fallback, which is
+//! either HTTP or the old connection that is being replaced. Such a call waits only briefly for the
+//! new connection. Calls in flight on a replaced connection run to completion on that connection.
 
 use super::config::ClientConfig;
 use super::error::{Error, Failure};
@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// Minimum time from a failed connection attempt to the next one, while calls have a fallback. Also
-/// the minimum time between two failovers to another gateway.
+/// After a failed connection attempt, calls use their fallback for this long before the client
+/// tries again. Also the minimum time between two failovers to another gateway.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Used for two timeouts:
 ///
@@ -28,8 +28,8 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 ///   attempt's start.
 /// - How long a gateway must keep returning `ServiceUnavailable` before the client fails over.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Age at which a connection is replaced. This is one hour before the gateway ends the connection's
-/// session, so that calls in flight have time to finish.
+/// Age at which a connection is replaced. The gateway limits a session's lifetime. Replacing the
+/// connection one hour earlier gives calls in flight time to finish.
 const LINK_MAX_AGE: Duration = Duration::from_millis(SESSION_LIFETIME_MS_MAX - 3_600_000);
 
 /// The transport chosen for a call.
@@ -42,10 +42,10 @@ pub(crate) enum Route<'a> {
 #[derive(Default)]
 pub(super) struct SharedLink {
     current_link: Option<Arc<Link>>,
-    /// When `link` reaches `LINK_MAX_AGE` and has to be replaced.
+    /// When `current_link` reaches `LINK_MAX_AGE` and has to be replaced.
     pub(super) replacement_time: Option<Instant>,
-    /// Index of the endpoint to try first: the last one that accepted a connection, or the next one
-    /// after a failover.
+    /// Index of the endpoint to try first. Normally this is the last endpoint that accepted a
+    /// connection. A failover advances it to the next one.
     endpoint_index: usize,
     pending_connect: Option<PendingConnect>,
     /// Whether any gateway has ever accepted a connection.
@@ -78,8 +78,9 @@ impl SharedLink {
     /// Returns the endpoints to try, with their indexes, starting at `endpoint_index`.
     ///
     /// If the current connection still works and is being replaced only because of its age, returns
-    /// only its endpoint. That gateway may have no capacity for a second connection. The client
-    /// then keeps retrying it until it connects or the current session ends.
+    /// only that connection's endpoint. The client does not move to another gateway, even if this
+    /// one has no capacity for a second connection. It keeps retrying until it connects or the
+    /// current session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let endpoint_count = if self.current_link.is_some() {
             1
@@ -96,8 +97,8 @@ impl SharedLink {
             .collect()
     }
 
-    /// Switches to the next gateway if the current one keeps failing. Switching is rate-limited,
-    /// because the failure may affect all gateways.
+    /// Switches to the next gateway if the current one keeps returning `ServiceUnavailable`.
+    /// Switching is rate-limited, because the cause may affect all gateways.
     fn fail_over_if_unhealthy(&mut self, endpoint_count: usize) {
         let failing_since = self
             .current_link
@@ -229,7 +230,8 @@ impl Client {
             .await
     }
 
-    /// Like `choose_route`, but with `max_wait` in place of `FALLBACK_TIMEOUT`.
+    /// Like `choose_route`, but a call that has a fallback waits up to `max_wait` for the
+    /// connection.
     pub(super) async fn choose_route_with_timeout(
         &self,
         max_wait: Duration,
@@ -305,9 +307,9 @@ async fn connect_to_first_available(
         {
             Ok(link) => return Ok((link, endpoint_index)),
             Err(error) if is_fatal_connect_error(&error) => return Err(error),
-            // Report a retryable error in preference to a permanent one, so that the call is
-            // retried. An unreachable gateway may come back, but a missing local RDMA device will
-            // not.
+            // Prefer a retryable error to a permanent one, so that the call is retried. For
+            // example, one endpoint may need an RDMA device that this machine lacks, while another
+            // is only temporarily unreachable.
             Err(error) if error.is_retryable() || !last_error.is_retryable() => last_error = error,
             Err(_) => {}
         }
@@ -316,8 +318,8 @@ async fn connect_to_first_available(
 }
 
 /// Returns whether a connect error must fail the call, without trying other endpoints or HTTP.
-/// Rejected credentials are fatal, because every endpoint would reject them. An untrusted peer is
-/// fatal, so that it cannot force a silent downgrade to HTTP.
+/// Rejected credentials are fatal, because every endpoint would reject them. A peer that fails
+/// authentication is fatal, because it could otherwise force a silent downgrade to HTTP.
 fn is_fatal_connect_error(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }

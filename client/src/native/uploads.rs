@@ -1,4 +1,4 @@
-//! Multipart uploads.
+//! Multipart upload calls, over RDMA or HTTP.
 
 use super::config::{CompleteOptions, PutDestination, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
@@ -13,8 +13,9 @@ use tenfour_types::native::{NamedPart, Operation, PARTS_PER_MESSAGE_MAX, Respons
 use tenfour_types::{ChecksumKind, Headers};
 
 impl Client {
-    /// Starts a multipart upload and returns its id. `checksum` gives the object's checksum
-    /// algorithm, and whether the checksum is full-object (`true`) or composite (`false`).
+    /// Starts a multipart upload and returns its id. `checksum` holds the object's checksum
+    /// algorithm and a flag, which is `true` for a full-object checksum and `false` for a composite
+    /// one.
     pub async fn create_upload(
         &self,
         bucket: &str,
@@ -45,8 +46,7 @@ impl Client {
         self.with_retries(&mut retry_state, attempt_once).await
     }
 
-    /// Stores `body` as one part of a multipart upload. `part_number` is the part number, from 1 to
-    /// 10,000.
+    /// Stores `body` as one part of a multipart upload. Part numbers run from 1 to 10,000.
     pub async fn upload_part(
         &self,
         bucket: &str,
@@ -81,8 +81,8 @@ impl Client {
             .0)
     }
 
-    /// Like `complete_upload`, but `bucket` may end in a `VersionSelector` suffix, as in
-    /// `photos?versions`. Also returns the new version's id, if the gateway reports one.
+    /// Like `complete_upload`, but also returns the new version's id, if the gateway reports one.
+    /// To ask for that id, append a `VersionSelector` suffix to `bucket`, as in `photos?versions`.
     pub(super) async fn complete_upload_with_selector(
         &self,
         bucket: &str,

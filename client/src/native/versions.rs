@@ -1,8 +1,11 @@
-//! Object versioning: variants of the object calls that address one version, or return the version
-//! that they created.
+//! Variants of the object calls for versioned buckets. They either address one version, or return
+//! the id of the version that they created.
 //!
-//! A gateway without versioning support rejects reads and deletes of a specific version. Writes to
-//! such a gateway succeed, but return no version id.
+//! A request expresses this with a suffix on the bucket name, called a selector
+//! (`VersionSelector`), as in `photos?versions`.
+//!
+//! A gateway that is too old to support versioning rejects reads and deletes of a specific version.
+//! Writes to such a gateway succeed, but return no version id.
 
 use super::config::{CompleteOptions, GetOptions, ListOptions, PutOptions};
 use super::error::Error;
@@ -14,10 +17,8 @@ use tenfour_rdma::Frozen;
 use tenfour_types::BucketName;
 use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
 
-/// Returns whether `error` means that the gateway is too old to support object versioning.
-/// `bucket_with_selector` is the request's bucket name with a `VersionSelector` suffix, as in
-/// `photos?versions`. An old gateway treats the suffix as part of the name, and rejects that name
-/// as invalid.
+/// Returns whether `error` means that the gateway is too old to support selectors. Such a gateway
+/// treats the selector as part of the bucket name, and rejects that name as invalid.
 pub(super) fn is_selector_unsupported_error(bucket_with_selector: &str, error: &Error) -> bool {
     let (bucket, selector) = VersionSelector::split_bucket_field(bucket_with_selector);
     selector != VersionSelector::None

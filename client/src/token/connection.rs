@@ -1,6 +1,6 @@
-//! The `s3rdma-rc` protocol, in which one RDMA connection serves many requests. Each HTTP request
-//! carries a token: a header that describes a range of client memory. The gateway reads or writes
-//! that memory.
+//! Client side of the `s3rdma-rc` protocol, in which one RDMA connection serves many HTTP requests.
+//! Each request has a header, called the token, that describes a range of client memory. The
+//! gateway transfers the body by reading or writing that memory.
 
 use super::{
     HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, empty_range_error,
@@ -55,8 +55,8 @@ impl TokenConnection<'_> {
         &self.queue_pair
     }
 
-    /// Builds the token that describes `bytes` bytes of client memory at `remote`. The memory must
-    /// already be exposed to the gateway on this connection.
+    /// Builds the token for a range of client memory, which starts at `remote` and is `bytes` long.
+    /// The memory must already be exposed to the gateway on this connection.
     pub fn token(&self, remote: RemoteAddress, bytes: u64) -> RcToken {
         RcToken {
             session: self.session,
@@ -129,8 +129,8 @@ impl TokenConnection<'_> {
         })
     }
 
-    /// Reads an object, or a range of it, into `destination`. On error the buffer is handed back
-    /// too, unless the RDMA device failed to grant or revoke the gateway's access to it.
+    /// Reads an object, or a range of it, into `destination`. The buffer is also returned on error,
+    /// unless the RDMA device failed to grant or revoke the gateway's access to it.
     ///
     /// An empty or inverted range is rejected with `InvalidArgument`, without sending a request.
     pub async fn get_object(

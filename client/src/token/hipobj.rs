@@ -1,10 +1,12 @@
-//! The `hipobj-rc-v2` protocol, which negotiates each transfer. The client sends a "prepare"
-//! request over HTTP, connects a queue pair, and sends a "ready" request. The data moves while the
-//! "ready" request is outstanding.
+//! Client side of the `hipobj-rc-v2` protocol, which negotiates each transfer separately. The
+//! client sends a "prepare" request over HTTP, connects a queue pair, and sends a "ready" request.
+//! The data moves while the "ready" request is outstanding.
 //!
 //! For a PUT, the client writes into memory that the gateway has exposed. For a GET, the gateway
-//! writes into memory that the client has exposed. The last WRITE signals completion with its
-//! immediate data, which is the transfer's cookie: a random number that the client chooses.
+//! writes into memory that the client has exposed.
+//!
+//! The client identifies each transfer by a random number, called the cookie. The last RDMA WRITE
+//! carries the cookie as immediate data, which signals completion.
 
 use super::{
     HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, empty_range_error,
@@ -22,12 +24,12 @@ use tenfour_types::rdma_token::control::{
 use tenfour_types::rdma_token::headers::{ETAG, PREPARE_PATH, READY_PATH};
 use tokio::time::{sleep, timeout};
 
-/// How long the client waits between sending the "ready" request and writing, so that the gateway
-/// can connect its queue pair. Packets that arrive earlier would be lost and have to be
+/// In a PUT, the delay between sending the "ready" request and the RDMA WRITE. It gives the gateway
+/// time to connect its queue pair. Packets that arrive earlier would be lost and have to be
 /// retransmitted.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// How long a GET waits for the receive completion of the gateway's last WRITE, after the gateway
-/// has reported over HTTP that it wrote everything.
+/// Timeout for the receive completion of the gateway's last RDMA WRITE in a GET. It starts when the
+/// gateway reports over HTTP that it has written everything.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TokenClient {

@@ -1,15 +1,16 @@
-//! A client for S3 over RDMA with tokens (descriptors of client memory) in HTTP headers. Requests
-//! are sent over HTTP. Bodies move between the gateway and the client's registered memory over an
-//! RDMA reliable connection.
+//! A client for token-based S3 over RDMA. Requests are sent over HTTP, with a header (the token)
+//! that describes client memory. Bodies move between the gateway and that memory over an RDMA
+//! reliable connection.
 //!
-//! There are two protocols. In `s3rdma-rc`, one [`TokenConnection`] serves many requests
-//! (`/.s3rdma-rc/connect`). In `hipobj-rc-v2`, each transfer is negotiated separately
-//! ([`TokenClient::put_agreed`], [`TokenClient::get_agreed`]). Other vendors' clients use these
-//! protocols, and this module exists to test the gateway's support for them. Applications should
-//! prefer [`crate::native`], which needs no HTTP, authenticates every message, and also runs over
-//! `shm` and `tcp`.
+//! There are two protocols. In `s3rdma-rc`, one [`TokenConnection`] serves many requests. In
+//! `hipobj-rc-v2`, each transfer is negotiated separately ([`TokenClient::put_agreed`],
+//! [`TokenClient::get_agreed`]).
 //!
-//! This client never retries, and never falls back to HTTP bodies: if RDMA is unavailable, calls
+//! Other vendors' clients use these protocols, and this module exists to test the gateway's support
+//! for them. Applications should prefer [`crate::native`], which needs no HTTP, authenticates every
+//! message, and also runs over `shm` and `tcp`.
+//!
+//! This client never retries, and never falls back to HTTP bodies. If RDMA is unavailable, calls
 //! fail. [`TokenClient::open`] fails if `tenfour-rdma` was built without the `verbs` feature.
 
 mod connection;
@@ -113,7 +114,8 @@ pub enum TokenCallError {
 }
 
 impl TokenCallError {
-    /// Whether a retry can succeed. After a failed transfer, the retry needs a new connection.
+    /// Returns whether a retry can succeed. After [`TokenCallError::Transfer`], the retry needs a
+    /// new connection.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Memory(error) => error.is_retryable(),

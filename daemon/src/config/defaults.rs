@@ -1,4 +1,5 @@
-//! Default values of configuration options.
+//! Default values of configuration options. The fields that use them, in the sibling modules,
+//! document their meaning and units.
 
 use std::time::Duration;
 use tenfour_node::config::{SCRUB_BYTES_PER_SECOND_DEFAULT, SCRUB_CYCLE_DEFAULT};
@@ -13,7 +14,7 @@ pub(crate) fn staging() -> ByteSize {
 pub(crate) fn token_memory() -> ByteSize {
     ByteSize::mib(64)
 }
-/// Default size of the segments in which a node stores shards on its disks.
+/// Default size of the segment files in which a node stores shards.
 pub fn segment() -> ByteSize {
     ByteSize(tenfour_node::config::SEGMENT_BYTES_DEFAULT.into())
 }
@@ -53,7 +54,7 @@ pub(crate) fn backup_every() -> Period {
 pub(crate) fn backups_kept() -> Period {
     Period(Duration::from_hours(24))
 }
-/// Default duration that lifecycle rules count as one day.
+/// Default length of a day in lifecycle rules.
 pub fn lifecycle_day() -> Period {
     Period(Duration::from_hours(24))
 }
@@ -91,7 +92,8 @@ pub(crate) fn codec() -> String {
 pub(crate) fn etag() -> String {
     "md5".to_owned()
 }
-/// Default of the `sigv2` option, which selects the requests that may use Signature Version 2.
+/// Default value of the `sigv2` option, which selects the requests that may use Signature Version
+/// 2.
 pub fn sigv2() -> String {
     "presigned".to_owned()
 }

@@ -19,7 +19,7 @@ pub struct EventsFile {
 pub struct EventsSection {
     /// The name that bucket notification configurations use for this target.
     pub name: String,
-    /// The URL that each event is posted to.
+    /// URL of the webhook that each event is posted to.
     pub webhook: Option<String>,
     /// File with the bearer token to send to the webhook.
     pub token_file: Option<PathBuf>,
@@ -38,8 +38,8 @@ pub struct EventsSection {
 }
 
 impl EventsSection {
-    /// Returns the target's name and its `EventTarget`. Fails unless exactly one of webhook, NATS
-    /// and Kafka is configured.
+    /// Returns the target's name and its `EventTarget`. Fails unless the section configures exactly
+    /// one of a webhook, NATS and Kafka.
     pub fn to_named_target(&self) -> Result<(String, EventTarget)> {
         let target = match self.clone() {
             Self {

@@ -1,14 +1,15 @@
 //! Adds the line number and a spelling suggestion to errors about a configuration file's options.
 //!
-//! Options are validated after the shared file is expanded and environment overrides are applied.
-//! Their positions are lost by then, so the line is found by searching the file for the option's
-//! name.
+//! A process reads either its own file or the shared file, a `cluster.toml` that all hosts use.
+//! Options are validated only after the process's settings are extracted and environment overrides
+//! are applied. Line numbers are lost by then, so this module finds the line by searching the file
+//! for the option's name.
 
 use anyhow::anyhow;
 use std::path::Path;
 
-/// Node options that are valid only in a shared file (the `cluster.toml` that all hosts use). They
-/// become `[[target]]` sections before validation, so serde's list of known fields omits them.
+/// Node options that are valid only in the shared file. They are converted to `[[target]]` (disk)
+/// sections before validation, so serde's list of known fields omits them.
 const SHARED_FILE_DISK_OPTIONS: [&str; 3] = ["disks", "capacity", "disk_ids"];
 /// Minimum Jaro-Winkler similarity for a name to be suggested.
 const SIMILARITY_MIN: f64 = 0.8;

@@ -23,8 +23,8 @@ pub struct IdentityProviderSection {
     pub jwks_url: Option<String>,
 }
 
-/// Validates the sections and the CA and token files that they refer to, and converts them to
-/// identity provider configurations.
+/// Converts the sections to identity provider configurations. Validates each section, including the
+/// CA and token files that it names.
 pub fn identity_provider_configs(
     sections: &[IdentityProviderSection],
 ) -> Result<Vec<IdentityProviderConfig>> {

@@ -15,7 +15,8 @@ pub struct KmsFile {
     pub kms: Vec<KmsSection>,
 }
 
-/// One key service: the transit engine of Vault or OpenBao, or an endpoint compatible with AWS KMS.
+/// One key management service. It is either the transit engine of Vault or OpenBao, or an endpoint
+/// compatible with AWS KMS.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsSection {
@@ -44,7 +45,8 @@ pub struct KmsSection {
     /// only profile in the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
-    /// Ids of the keys that this service holds; `*` matches any key that no other service lists.
+    /// Ids of the keys that this service holds. The entry `*` matches any key that no other service
+    /// lists.
     pub keys: Vec<String>,
     /// The key to use when an SSE-KMS request gives no key id.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,14 +57,14 @@ pub struct KmsSection {
     /// Timeout of each request attempt.
     #[serde(default = "defaults::kms_timeout")]
     pub timeout: Period,
-    /// How long keys that this service has unwrapped are cached in memory.
+    /// How long the gateway caches a key in memory after this service has unwrapped (decrypted) it.
     #[serde(default = "defaults::kms_cache")]
     pub cache: Period,
 }
 
 impl KmsSection {
-    /// Builds the service configuration. Fails unless the section sets either the `vault` options
-    /// or the `aws` options, and not both.
+    /// Builds the service configuration. Fails unless the section sets the `vault` options or the
+    /// `aws` options, but not both.
     pub fn to_service_config(&self) -> Result<ServiceConfig> {
         let (url, engine) = match self.clone() {
             Self {
@@ -144,8 +146,8 @@ pub fn read_kms_file(config_path: &Path) -> Result<Vec<KmsSection>> {
     Ok(sections)
 }
 
-/// Builds the configuration of each key service, and rejects conflicts such as a key id that two
-/// services list.
+/// Builds the configuration of each key service. Rejects conflicts, such as two services that list
+/// the same key id.
 pub fn service_configs(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
     let services: Vec<_> = sections
         .iter()

@@ -26,8 +26,8 @@ fn format_cache(cluster_id: &str, replicas: &[HostPort]) -> String {
     lines.map(|line| line + "\n").collect()
 }
 
-/// Writes the cache file if its contents have changed. Fails if the directory is read-only, as in a
-/// container; the next start can then use only the configured addresses.
+/// Writes the cache file if its contents have changed. Fails if the directory is read-only, as it
+/// may be in a container. The next process to start then knows only the configured addresses.
 pub fn save_known_replicas(
     config_path: &Path,
     cluster_id: &str,
@@ -53,8 +53,8 @@ pub fn load_known_replicas(config_path: &Path, cluster_id: &str) -> Vec<HostPort
 }
 
 impl ClusterSection {
-    /// Merges the cached replica addresses into `metadata`: cached addresses first, then the
-    /// configured ones that are not in the cache.
+    /// Merges the cached replica addresses into `self.metadata`. The cached addresses come first,
+    /// followed by the configured ones that are not in the cache.
     pub fn add_known_replicas(&mut self, config_path: &Path) {
         let mut replicas = load_known_replicas(config_path, &self.id);
         let configured_replicas = self

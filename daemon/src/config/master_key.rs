@@ -1,5 +1,5 @@
-//! Loads the master keys from a file, a systemd credential or the environment, in that order of
-//! precedence.
+//! Loads the master keys, which wrap the cluster's encryption keys. They come from a file, a
+//! systemd credential or the environment, in that order of precedence.
 
 use super::{
     KmsSection, ProcessFile, SharedConfig, read_process_config, read_table, service_configs,
@@ -38,8 +38,8 @@ pub fn load_master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     }
 }
 
-/// The encryption key settings in a gateway's configuration file. Reading a node's or metadata
-/// replica's file yields empty settings.
+/// The encryption key settings in a gateway's configuration file. The files of nodes and metadata
+/// replicas parse as empty settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct GatewayKeySettings {
@@ -51,9 +51,9 @@ impl ProcessFile for GatewayKeySettings {
     const ROLE: &'static str = "gateway";
 }
 
-/// Reads the encryption key settings from `config_path`. That is either one process's configuration
-/// file or the `cluster.toml` that all hosts share, in which case this host's gateway section is
-/// used.
+/// Reads the encryption key settings from `config_path`, which is either one process's
+/// configuration file or the `cluster.toml` that all hosts share. In the shared file, this host's
+/// gateway section is used.
 pub fn read_gateway_key_settings(config_path: &Path) -> Result<GatewayKeySettings> {
     let table = read_table(config_path)?;
     if SharedConfig::is_shared(&table)
@@ -75,7 +75,7 @@ impl GatewayKeySettings {
         load_master_keys(self.master_key_file.as_deref())
     }
 
-    /// Loads the master keys and validates the key services.
+    /// Loads the master keys, and validates the `[[kms]]` sections.
     pub fn config(&self) -> Result<KeysConfig> {
         Ok(KeysConfig {
             master_keys: self.load_master_keys()?,
@@ -112,7 +112,8 @@ fn read_key_file(path: &Path) -> Result<MasterKeys> {
             "the master key file is world-readable: run chmod 600 on it"
         );
     }
-    // Preallocate the full size, because reallocating would leave copies of the keys in memory.
+    // Preallocate the maximum size, because reallocating would leave unzeroed copies of the keys in
+    // memory.
     let mut text = Zeroizing::new(String::with_capacity(KEY_FILE_BYTES_MAX as usize));
     file.by_ref()
         .take(KEY_FILE_BYTES_MAX)

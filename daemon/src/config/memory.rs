@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer};
 use std::path::Path;
 use tenfour_report::units::ByteSize;
 
-/// With `auto`, the cache size is the usable memory divided by this number.
+/// If the cache size is `auto`, it is the usable memory divided by this number.
 const AUTO_CACHE_DIVISOR: u64 = 8;
 
 /// Parses a cache size, which may be `auto`.
@@ -36,9 +36,9 @@ fn usable_memory_bytes() -> u64 {
         .map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
-/// Returns the lowest memory limit of the listed cgroups and their ancestors, for cgroup v1 and v2.
-/// `proc_cgroup_text` is the text of `/proc/self/cgroup`. Missing files are skipped, because a container may
-/// see only the root of the hierarchy.
+/// Returns the lowest memory limit of this process's cgroups and their ancestors, for cgroup v1 and
+/// v2. `proc_cgroup_text` is the text of `/proc/self/cgroup`. Missing limit files are skipped,
+/// because a container may see only the root of the hierarchy.
 fn cgroup_memory_limit(mount: &Path, proc_cgroup_text: &str) -> Option<u64> {
     let mut limit_files = Vec::new();
     for line in proc_cgroup_text.lines() {

@@ -1,5 +1,5 @@
-//! TOML configuration files: the files of individual processes, and the plan (list of processes and
-//! settings) of a single-machine cluster.
+//! TOML configuration files. Each process has one. A single-machine cluster also has a plan, which
+//! lists its processes and their settings.
 //!
 //! Every process option is documented in docs/operations/configuration.md. Unknown options are
 //! errors.
@@ -61,12 +61,13 @@ pub struct ClusterSection {
     pub key_file: PathBuf,
     /// Addresses of the metadata replicas.
     pub metadata: Vec<HostPort>,
-    /// Multiplier for all timeouts, hedge delays and heartbeat intervals. Set it above 1 on slow
-    /// machines; it must be the same across the cluster.
+    /// Multiplier for all timeouts, heartbeat intervals, and delays before hedged requests. Set it
+    /// above 1 on slow machines. It must be the same across the cluster.
     #[serde(default)]
     pub timeout_scale: TimeScale,
     /// Highest feature level that the process advertises; defaults to the newest that it supports.
-    /// Set this option to stop the cluster from moving to a higher level during an upgrade.
+    /// The cluster's feature level determines which formats and features it uses. Set this option
+    /// to keep the cluster from moving to a higher level during an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
     /// `auto`, `always` or `never`: whether to encrypt TCP connections within the cluster.
@@ -82,8 +83,8 @@ pub struct ClusterSection {
         deserialize_with = "deserialize_service_level"
     )]
     pub rdma_service_level: Option<u8>,
-    /// Microseconds for which `shm` and `verbs` connections poll before they sleep. Intended for
-    /// processes with dedicated cores; 0 by default.
+    /// Microseconds for which `shm` and `verbs` connections busy-poll before they sleep; 0 by
+    /// default. Intended for processes with dedicated cores.
     #[serde(default, skip_serializing_if = "is_default")]
     pub busy_poll_us: u16,
 }
@@ -149,7 +150,8 @@ impl ClusterSection {
     }
 }
 
-/// The part that the configuration files of all roles have in common.
+/// The settings that the configuration files of nodes, metadata replicas and gateways have in
+/// common.
 #[derive(Clone, Debug, Deserialize)]
 pub struct CommonConfig {
     pub cluster: ClusterSection,

@@ -1,5 +1,5 @@
-//! The plan (`cluster.toml`) of a single-machine cluster: which processes it has, and their
-//! settings.
+//! The plan of a single-machine cluster, stored in `cluster.toml`. It lists the cluster's processes
+//! and their settings.
 
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

@@ -23,13 +23,13 @@ pub struct NodeFile {
     /// The node's rack, which is its failure domain.
     #[serde(default = "defaults::rack")]
     pub rack: String,
-    /// Transport for shards: `auto`, `verbs`, `shm` or `tcp`. It selects which entries of `listen`
-    /// are used.
+    /// Transport for shard data: `auto`, `verbs`, `shm` or `tcp`. Only the entries of `listen` that
+    /// suit this transport are used.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
-    /// Listen endpoints: addresses with a port (for `verbs` and `tcp`), absolute socket paths (for
-    /// `shm`), or endpoints with a transport prefix, such as `tcp:10.0.0.4:9201`. `auto:PORT`
-    /// expands to the addresses of all active RDMA ports.
+    /// Endpoints to listen on. Each is an address with a port (for `verbs` and `tcp`), an absolute
+    /// socket path (for `shm`), or an endpoint with a transport prefix, such as
+    /// `tcp:10.0.0.4:9201`. `auto:PORT` expands to the addresses of all active RDMA ports.
     pub listen: Vec<String>,
     /// The node's disks, one `[[target]]` section each.
     #[serde(rename = "target")]
@@ -37,22 +37,22 @@ pub struct NodeFile {
     /// Size of the RDMA-registered buffer pool for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
-    /// Addresses to which native clients connect to receive data directly from this node (direct
-    /// reads). Same syntax as `listen`; disabled by default.
+    /// Listen addresses for direct reads, in which an SDK client receives data from this node
+    /// instead of through a gateway. Same syntax as `listen`; disabled by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_listen: Vec<String>,
-    /// Registered memory for the clients of `client_listen`, in addition to `staging`.
+    /// RDMA-registered memory for direct reads through `client_listen`, in addition to `staging`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_memory: Option<ByteSize>,
-    /// Registered memory for direct reads by HTTP clients that send `x-amz-rdma-token`. The node
-    /// writes to such clients over the Dynamically Connected (DC) transport. 0 disables these
-    /// reads.
+    /// RDMA-registered memory for direct reads by HTTP clients that send `x-amz-rdma-token`; 0
+    /// disables these reads. The node writes to such clients over the Dynamically Connected (DC)
+    /// transport.
     #[serde(default, skip_serializing_if = "is_default")]
     pub client_token_memory: ByteSize,
     /// Size of the segment files in which shards are stored.
     #[serde(default = "defaults::segment")]
     pub segment: ByteSize,
-    /// Registered memory for repair, held only while there is repair work.
+    /// RDMA-registered memory for repair. It is allocated only while there is repair work.
     #[serde(default = "defaults::repair_memory")]
     pub repair_memory: ByteSize,
     /// Limit on repair reads from other nodes, in bytes per second; 0 for unlimited.
@@ -76,10 +76,11 @@ pub struct NodeFile {
     /// second; 0 for unlimited.
     #[serde(default = "defaults::rebalance_bandwidth")]
     pub rebalance_bandwidth: ByteSize,
-    /// HTTP address for `/-/ready`; disabled by default.
+    /// HTTP address of the readiness endpoint, `/-/ready`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_listen: Option<HostPort>,
-    /// Log filter with the syntax of `TENFOUR_LOG`, which it overrides. Reloaded on SIGHUP.
+    /// Log filter, in the same syntax as the `TENFOUR_LOG` environment variable. It overrides that
+    /// variable, and is reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
     /// `text` or `json`. Reloaded on SIGHUP.
@@ -104,9 +105,9 @@ pub struct DiskSection {
     /// The disk id, unique in the cluster and never reused; 0 lets the node choose it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub id: u32,
-    /// Whether the node may use an id other than `id`. If this is true, `id` is only the preferred
-    /// id for a new disk: an existing disk keeps the id in its superblock, and a disk that replaces
-    /// a lost one gets an unused id.
+    /// Whether the node may use an id other than `id`. If true, `id` is only the preferred id for a
+    /// new disk. An existing disk keeps the id in its superblock. A disk that replaces a lost one
+    /// gets an unused id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub automatic_id: bool,
     /// The data directory, on a dedicated file system in production.
@@ -127,7 +128,7 @@ pub struct DiskSection {
 }
 
 impl DiskSection {
-    /// Whether the node, and not the operator, decides the disk's id.
+    /// Returns whether the node chooses the disk's id, rather than the operator.
     pub fn has_automatic_id(&self) -> bool {
         self.automatic_id || self.id == 0
     }
@@ -183,12 +184,12 @@ pub struct MetaFile {
     /// The data directory.
     #[serde(rename = "folder")]
     pub dir: PathBuf,
-    /// Number of metadata groups that hold objects, in addition to the cluster configuration group
-    /// (group 0).
+    /// Number of Raft groups that hold object metadata. Group 0, which holds the cluster
+    /// configuration, is not counted.
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
-    /// Whether this replica may bootstrap the cluster. Set this option on exactly one replica. It
-    /// cannot create a second cluster once one exists.
+    /// Whether this replica may bootstrap the cluster. Set this option on exactly one replica. Once
+    /// the cluster exists, the option cannot create a second one.
     #[serde(default)]
     pub bootstrap: bool,
     /// Whether the replica rejoins automatically under a new id if its data is lost or damaged.
@@ -208,20 +209,21 @@ pub struct MetaFile {
     /// elsewhere; 0 for never.
     #[serde(default = "defaults::out_after")]
     pub node_out_after_ms: u64,
-    /// Milliseconds without a heartbeat after which a gateway is marked out, so that garbage
-    /// collection may free deleted data that the gateway could still be reading; 0 for never.
+    /// Milliseconds without a heartbeat after which a gateway is marked out; 0 for never. Until
+    /// then, garbage collection keeps deleted data that the gateway could still be reading.
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
-    /// Maximum size of the archive of Raft log entries, from which lagging replicas catch up; 0
-    /// disables the archive. It is kept smaller if free disk space is low.
+    /// Maximum size of the archive of Raft log entries; 0 disables the archive. Lagging replicas
+    /// catch up from it. It is kept smaller if free disk space is low.
     #[serde(default = "defaults::log_archive")]
     pub log_archive: ByteSize,
     /// File with the root user's keys (`access_key`, `secret_key`), used at bootstrap.
     pub credentials_file: Option<PathBuf>,
-    /// HTTP address for `/-/ready`; disabled by default.
+    /// HTTP address of the readiness endpoint, `/-/ready`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_listen: Option<HostPort>,
-    /// Log filter with the syntax of `TENFOUR_LOG`, which it overrides. Reloaded on SIGHUP.
+    /// Log filter, in the same syntax as the `TENFOUR_LOG` environment variable. It overrides that
+    /// variable, and is reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
     /// `text` or `json`. Reloaded on SIGHUP.
@@ -250,7 +252,7 @@ pub struct GatewayFile {
     /// paths for local clients, or endpoints such as `verbs:10.0.0.4:9100`. Disabled by default.
     #[serde(default)]
     pub rdma_listen: Vec<String>,
-    /// Registered memory for RDMA clients, in addition to `pool`.
+    /// RDMA-registered memory for the clients of `rdma_listen`, in addition to `pool`.
     #[serde(default = "defaults::rdma_memory")]
     pub rdma_memory: ByteSize,
     /// The part of `rdma_memory` that is set aside for HTTP requests whose bodies are transferred
@@ -261,8 +263,8 @@ pub struct GatewayFile {
     /// `x-amz-rdma-token`. Defaults to the first RDMA device address in `rdma_listen` or, if there
     /// is none, to the host's first RDMA device.
     pub rdma_address: Option<String>,
-    /// Dynamically Connected (DC) transport key for cuObject clients. Must match the clients'
-    /// `rdma_dc_key`, and has the same default.
+    /// Access key of the Dynamically Connected (DC) transport, for clients that use NVIDIA's
+    /// cuObject library. Must match the clients' `rdma_dc_key`, and has the same default.
     pub rdma_dc_key: Option<u64>,
     /// `auto`, `always` or `never`: whether to encrypt client connections to `rdma_listen` that use
     /// the `tcp` transport.
@@ -279,12 +281,12 @@ pub struct GatewayFile {
     /// once per handle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pinned_per_user: Option<ByteSize>,
-    /// Memory for copies of open objects, which clients fetch with one-sided RDMA READs; 0 disables
-    /// such reads.
+    /// Memory for copies of open objects. Clients read these copies without sending requests
+    /// (one-sided reads); 0 disables such reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub one_sided_memory: Option<ByteSize>,
-    /// Smallest byte range that is served as a direct read, in which nodes with `client_listen`
-    /// send the data straight to the client.
+    /// Minimum size of a direct read. In a direct read, nodes that have `client_listen` send the
+    /// data straight to the client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct_read_min: Option<ByteSize>,
     /// Maximum bytes of direct reads in flight to one client; 0 disables direct reads.
@@ -304,8 +306,8 @@ pub struct GatewayFile {
     /// Size of the RDMA-registered buffer pool for stripes that are being read or written.
     #[serde(default = "defaults::pool")]
     pub pool: ByteSize,
-    /// Size of the cache for frequently read object data; 0 disables it, and `auto` is an eighth of
-    /// the memory of the machine or cgroup.
+    /// Size of the cache for frequently read object data; 0 disables it. `auto` means one eighth of
+    /// the machine's memory, or of the cgroup's memory limit if that is lower.
     #[serde(
         default = "defaults::cache",
         deserialize_with = "super::memory::deserialize_cache_size"
@@ -322,8 +324,8 @@ pub struct GatewayFile {
     /// Milliseconds after which the gateway stops sending requests to an unresponsive node.
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
-    /// Path of a Unix socket that serves the gateway's counters; disabled by default. Only the user
-    /// that owns the socket can read the counters.
+    /// Path of a Unix socket that serves the gateway's internal statistics counters; disabled by
+    /// default. Only the user that owns the socket can read them.
     pub counters: Option<PathBuf>,
     /// Address of the unauthenticated Prometheus endpoint, `/metrics`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -331,7 +333,8 @@ pub struct GatewayFile {
     /// Maximum number of buckets with per-bucket metrics; 0 disables per-bucket metrics.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metrics_buckets: usize,
-    /// Log filter with the syntax of `TENFOUR_LOG`, which it overrides. Reloaded on SIGHUP.
+    /// Log filter, in the same syntax as the `TENFOUR_LOG` environment variable. It overrides that
+    /// variable, and is reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
     /// `text` or `json`. Reloaded on SIGHUP.

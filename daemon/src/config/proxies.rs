@@ -8,8 +8,8 @@ use tenfour_s3::TrustedProxies;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProxiesSection {
-    /// Addresses of the proxies, or networks that contain only proxies. Their `X-Forwarded-For`
-    /// headers are trusted.
+    /// IP addresses of the proxies, or networks that contain only proxies. `X-Forwarded-For`
+    /// headers from these addresses are trusted.
     pub trusted: Vec<String>,
     /// Whether the proxies terminate TLS. If so, their requests count as secure unless
     /// `X-Forwarded-Proto` is `http`.

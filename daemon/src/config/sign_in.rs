@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use tenfour_admin::console::{OAuthClient, SignInConfig};
 use tenfour_outbound::events::Token;
 
-/// One identity provider. The provider must also be registered in IAM, and trusted by the role in
-/// `role_arn`.
+/// One OpenID Connect identity provider. It must also be registered in IAM, and the role `role_arn`
+/// must trust it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SignInSection {

@@ -20,7 +20,7 @@ fn default_sample_rate() -> f64 {
 }
 
 impl TracingSection {
-    /// Builds the tracing configuration for the named gateway.
+    /// Builds the tracing configuration for the gateway called `gateway_name`.
     pub fn config(&self, gateway_name: &str) -> TracingConfig {
         let Self { endpoint, sample } = self.clone();
         TracingConfig {

@@ -1,5 +1,6 @@
-//! Builds the bundle that a metadata replica sends to a machine with a valid join token: the shared
-//! configuration file, the cluster key and, for gateways, the master key.
+//! Builds the bundle that a metadata replica sends to a machine that joins the cluster with a valid
+//! join token. The bundle holds the cluster key and `cluster.toml`, the configuration file that all
+//! hosts share. A machine that will run a gateway also gets the master key.
 
 use super::tokens;
 use crate::config::{self, MetaFile, SharedConfig};
@@ -15,7 +16,7 @@ use toml::{Table, Value};
 use zeroize::Zeroize;
 
 /// Options that apply to one replica only. They are omitted when a shared configuration file is
-/// generated from that replica's own file.
+/// generated from a replica's per-process file.
 const PER_REPLICA_OPTIONS: [&str; 7] = [
     "id",
     "listen",
@@ -31,8 +32,9 @@ const PER_REPLICA_OPTIONS: [&str; 7] = [
 pub struct BundleRequest {
     /// The machine's host name.
     pub name: String,
-    /// The roles to run. If the list is empty, the machine gets the roles in its `[[host]]` section
-    /// of the shared file, or only `node` if it has no such section.
+    /// The roles to run: "meta", "node" or "gateway". If the list is empty, the roles come from the
+    /// machine's `[[host]]` section in the shared file. A machine without such a section runs only
+    /// a storage node.
     pub roles: Vec<String>,
 }
 
@@ -41,8 +43,8 @@ pub struct BundleRequest {
 pub struct JoinBundle {
     /// The text of `cluster.toml`.
     pub file: String,
-    /// The directory of `cluster.toml` on the replica's host. Paths in `file` under this directory
-    /// must be adjusted on the joining machine.
+    /// The directory of `cluster.toml` on the replica's host. The joining machine must adjust the
+    /// paths in `file` that point into this directory.
     #[serde(rename = "folder")]
     pub config_dir: PathBuf,
     /// Contents of the cluster key file.

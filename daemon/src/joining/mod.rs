@@ -1,10 +1,12 @@
 //! Joins machines to a running cluster: join tokens, host records, and the bundle of configuration
-//! and keys that a replica sends to a joining machine.
+//! and keys that a metadata replica sends to a joining machine.
 //!
-//! Tokens and host records are stored as documents in group 0 (the cluster configuration group),
-//! alongside the IAM documents. The metadata service does not interpret them. A host record is the
-//! text of the host's `[[host]]` section in `cluster.toml`. A joining host reads these records to
-//! learn about all hosts that joined earlier.
+//! Tokens and host records are stored as documents, which are named texts that the metadata service
+//! does not interpret. They live beside the IAM documents in group 0, the Raft group that holds the
+//! cluster configuration.
+//!
+//! A host record is the text of the host's `[[host]]` section in `cluster.toml`. A joining host
+//! reads these records to learn about all hosts that joined earlier.
 
 mod bundle;
 pub mod tokens;
@@ -17,12 +19,12 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
 
-/// Prefix of a host record's document name, which ends with the host id.
+/// A host record's document name is this prefix followed by the host id.
 const HOST_PREFIX: &str = "host/";
 /// Maximum number of attempts when an update conflicts with concurrent ones.
 pub const UPDATE_ATTEMPTS_MAX: usize = 10;
 
-/// Document updates by name; `None` deletes a document.
+/// Pairs of a document name and its new text. `None` deletes the document.
 pub type DocumentUpdates = Vec<(String, Option<String>)>;
 
 /// Returns the documents whose names start with `prefix`, with the prefix stripped.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::Config;
 use tenfour_report::units::format_age_since;
 
-/// Prefix of a token record's document name, which ends with the token id.
+/// A token record's document name is this prefix followed by the token id in hex.
 const TOKEN_PREFIX: &str = "join-token/";
 
 /// The roles that a host can run.
@@ -38,7 +38,7 @@ pub fn list(config: &Config) -> BTreeMap<u64, Token> {
         .collect()
 }
 
-/// Returns the update that stores a token, or deletes it if `token` is `None`.
+/// Returns the update that stores a token's record, or deletes the record if `token` is `None`.
 pub fn document_update(token_id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
     Ok((
         format!("{TOKEN_PREFIX}{token_id:016x}"),

@@ -1,6 +1,7 @@
 //! Finds free ports for the internal listeners of a single-machine cluster.
 //!
-//! The ports are not reserved. If another process takes one first, the listener reports the error.
+//! A port is only checked, not held. If another process takes it first, the listener fails to bind
+//! and reports that error.
 
 use anyhow::{Context, Result};
 use rand::RngExt;
@@ -11,7 +12,7 @@ const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 /// Maximum number of ports to try for one listener.
 const ATTEMPTS_MAX: usize = 200;
 
-/// Returns `count` distinct free loopback addresses that are not in `fixed_listen_addresses`.
+/// Returns `count` distinct free loopback addresses that are not in `reserved_addresses`.
 pub fn find_free_loopback_addresses(
     count: usize,
     reserved_addresses: &[SocketAddr],
@@ -35,7 +36,7 @@ pub fn assign_hosts_round_robin(configured_hosts: &[IpAddr], count: usize) -> Ve
 }
 
 /// Returns one socket address with a free port for each IP address in `hosts`. The results are
-/// distinct, and none is in `fixed_listen_addresses`.
+/// distinct, and none is in `reserved_addresses`.
 pub fn find_free_addresses_on_hosts(
     hosts: &[IpAddr],
     reserved_addresses: &[SocketAddr],

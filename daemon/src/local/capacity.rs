@@ -1,11 +1,11 @@
-//! Computes the node capacity of a new single-machine cluster.
+//! Computes the storage capacity of each node in a new single-machine cluster.
 
 use crate::files::free_bytes;
 use anyhow::{Result, bail};
 use std::path::Path;
 use tenfour_report::units::ByteSize;
 
-/// Fraction of the free space that all disks together may use.
+/// Fraction of the file system's free space that all nodes together may use.
 const USABLE_SPACE_FRACTION: f64 = 0.9;
 
 /// Returns the capacity of each of `node_count` nodes that share the file system of `root`.

@@ -1,4 +1,5 @@
-//! Runs a whole cluster as processes on this machine: metadata replicas, nodes and gateways.
+//! Runs a whole cluster as processes on this machine: metadata replicas, storage nodes and
+//! gateways. The cluster's plan, the file `cluster.toml`, says which nodes it has.
 
 use crate::config::Credentials;
 use crate::connect::{READY_TIMEOUT, connect_with_retry};
@@ -22,11 +23,11 @@ use tenfour_report::shapes::Shapes;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// When an existing cluster restarts: how long to wait for a node before trying to continue without
-/// it.
+/// How long the restart of an existing cluster waits for a node before it tries to continue without
+/// that node.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the plan (`cluster.toml`) is polled for added or removed nodes.
+/// Interval at which the plan is polled for added or removed nodes.
 const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The processes of a single-machine cluster. They are children of the current process.
@@ -51,8 +52,8 @@ impl LocalCluster {
     ) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
         ensure_no_unfinished_restore(&layout.root, layout.replica_names().len())?;
-        // `--level` caps the feature level of the child processes, through their configuration
-        // files. Lift the cap for this supervisor process, to which it must not apply.
+        // `--level` caps the feature level of the child processes only. Their configuration files
+        // are already written, so lift the cap for this process.
         Level::NEWEST.set_process_max();
         ensure_metadata_not_lost(&layout.root, &layout.replica_names(), &layout.node_names())?;
         let (s3_addresses, rdma_endpoints) =
@@ -160,7 +161,6 @@ impl LocalCluster {
         &self.layout.credentials
     }
 
-    /// Returns the S3 endpoints.
     pub fn endpoints(&self) -> Vec<String> {
         self.layout.s3_endpoints()
     }
@@ -185,7 +185,8 @@ impl LocalCluster {
             .collect()
     }
 
-    /// Waits until all 14 disks of every placement group are in service.
+    /// Waits until every placement group has all 14 of its disks in service. A placement group is
+    /// the set of disks that hold the shards of a stripe.
     pub async fn wait_for_all_disks_in_service(&self, max_wait: Duration) -> Result<()> {
         let deadline = Instant::now() + max_wait;
         loop {
@@ -206,8 +207,8 @@ impl LocalCluster {
         }
     }
 
-    /// Stops the processes in order: first the gateways, which finish their requests, then the
-    /// nodes, which flush, and last the metadata replicas.
+    /// Stops the gateways first, then the nodes, and last the metadata replicas. Gateways finish
+    /// their requests before they exit, and nodes flush their writes.
     pub async fn stop(self) {
         for processes in [&self.gateways, &self.nodes, &self.meta_replicas] {
             join_all(processes.iter().map(Process::stop)).await;
@@ -239,9 +240,9 @@ fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Pr
         ]
         .map(str::to_owned)
         .to_vec(),
-        // The supervisor restores a missing configuration file when it restarts a process. Exclude
-        // meta-1: its saved file may still have `bootstrap` set, which would let it bootstrap the
-        // cluster a second time.
+        // Before a restart, the supervisor recreates a missing configuration file from the copy
+        // that it saved at the first start. Skip this for meta-1. Its copy may still have
+        // `bootstrap` set, so it could bootstrap the cluster a second time.
         config_file_to_restore: (name != "meta-1").then_some(config_path),
         log_path: layout.log_file(&name),
         restart_on_exit,
@@ -256,9 +257,9 @@ async fn wait_until_all_ready(processes: &[Process]) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the nodes to become ready. In an existing cluster, nodes that are late or fail to
-/// start are logged and skipped, provided that every placement group is readable without them. The
-/// supervisor keeps restarting those nodes.
+/// Waits for the nodes to become ready. An existing cluster may start without nodes that are late
+/// or have failed, provided that every placement group is readable without them. Such nodes are
+/// logged, and the supervisor keeps restarting them.
 async fn wait_for_enough_nodes(
     nodes: &[Process],
     node_ids: &[u32],

@@ -33,9 +33,8 @@ impl FromStr for ConsoleListen {
     }
 }
 
-/// An advisory lock on a port number, held until dropped, that keeps other clusters starting on
-/// this machine from choosing the same console port. It covers the gap between checking that the
-/// port is free and the gateway binding it.
+/// An advisory lock on a port number, held until dropped. It keeps other clusters on this machine
+/// from choosing the same console port before the gateway has bound it.
 #[derive(Debug)]
 pub struct PortReservation {
     _socket: UnixListener,
@@ -53,7 +52,8 @@ impl PortReservation {
 impl ConsoleListen {
     /// Returns the console's address, with a `PortReservation` if the port was chosen
     /// automatically. Returns `None` if the console is disabled or no port is free. An automatic
-    /// choice avoids the ports of `fixed_listen_addresses`, the cluster's other listen addresses.
+    /// choice avoids the ports in `reserved_addresses`, on which the cluster's other services
+    /// listen.
     pub fn choose_address(
         self,
         reserved_addresses: &[SocketAddr],

@@ -1,4 +1,5 @@
-//! Shard transport options of a single-machine cluster.
+//! Network options of a single-machine cluster. The fabric is the transport that carries shards
+//! between processes.
 
 use crate::hosts::parse_ip;
 use anyhow::{Result, bail};
@@ -20,7 +21,8 @@ pub struct FabricArguments {
     /// [default: 127.0.0.1].
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', hide = true, value_parser = parse_ip)]
     pub metadata_addresses: Vec<IpAddr>,
-    /// Factor applied to all timeouts, hedge delays and heartbeat intervals, for slow machines.
+    /// Multiply all timeouts, heartbeat intervals and delays before hedged requests by this factor.
+    /// For slow machines.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
     /// Encryption of TCP connections: auto, always or never. On a single machine, auto does not

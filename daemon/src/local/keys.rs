@@ -35,10 +35,13 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// Returns the master key file for the cluster in `root`. In order of preference, that is
-/// `explicit_file`, the file used at the last start, or an existing `master.key` in `root`. If
-/// there is no such file but the environment supplies master keys, returns `None`. Otherwise
-/// creates `master.key` with a new key.
+/// Returns the master key file for the cluster in `root`. The first of these that applies is used:
+///
+/// 1. `explicit_file`.
+/// 2. The file used at the last start.
+/// 3. An existing `master.key` in `root`.
+/// 4. No file (`None`), if environment variables supply the master keys.
+/// 5. A new `master.key` in `root`, with a random key.
 pub fn resolve_master_key_file(
     root: &Path,
     explicit_file: Option<&Path>,
@@ -87,8 +90,8 @@ pub fn resolve_master_key_file(
 pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeySettings> {
     let config_path = root.join("gateway-1/config.toml");
     let mut key_settings = read_gateway_key_settings(&config_path)?;
-    // The directory's old location is the parent of the recorded cluster key path, because
-    // `cluster.key` is always at the top level of the cluster's directory.
+    // `cluster.key` is always at the top level of the cluster's directory. Its path in the old
+    // configuration therefore shows where the directory was.
     let old_root = read_cluster_section(&config_path)
         .ok()
         .and_then(|section| section.key_file.parent().map(Path::to_owned));
@@ -100,8 +103,9 @@ pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeySettings> {
     Ok(key_settings)
 }
 
-/// If `file` is inside `root`, possibly through `..` or a symlink, canonicalizes its directory so
-/// that a prefix check can later recognize it as inside `root`. Returns other paths unchanged.
+/// Canonicalizes the directory part of `file` if that directory is inside `root`, even through `..`
+/// or a symlink. `read_last_key_settings` can then recognize the path by its prefix. Returns other
+/// paths unchanged.
 fn canonicalize_if_inside_root(root: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file)
         .canonicalize()

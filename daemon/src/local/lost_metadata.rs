@@ -1,14 +1,14 @@
 //! Safety checks for lost metadata. One check prevents bootstrapping an empty cluster while nodes
-//! still hold shards. The other prevents restoring from a single replica while a majority of
-//! replicas is intact.
+//! still hold shards. The other prevents rebuilding the metadata from one surviving replica while a
+//! majority of replicas is intact.
 
 use anyhow::{Result, bail};
 use std::path::Path;
 use tenfour_metadata::restore::is_uninitialised;
 use tenfour_node::store::SUPERBLOCK_FILE_NAME;
 
-/// Counts the nodes that have initialized their disks, which happens only in a bootstrapped
-/// cluster.
+/// Counts the nodes whose disk has a superblock. A node writes its superblock only after the
+/// cluster is bootstrapped.
 pub fn initialized_node_count(root: &Path, node_names: &[String]) -> usize {
     node_names
         .iter()

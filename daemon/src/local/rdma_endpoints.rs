@@ -1,5 +1,5 @@
 //! RDMA endpoints of the gateways in a single-machine cluster. Each gateway has a Unix socket and a
-//! network address; the addresses have consecutive ports.
+//! network address. The gateways share one IP address, and use consecutive ports.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 /// The endpoints on which one gateway serves S3 over RDMA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RdmaEndpoints {
-    /// Network address for the `tcp` transport. It is also used for `verbs` if it belongs to an
-    /// RDMA device.
+    /// Network address for the `tcp` transport. The `verbs` transport uses it too, if the IP
+    /// address belongs to an RDMA device.
     pub address: SocketAddr,
     /// Unix socket for clients on this host (the `shm` transport).
     pub socket: PathBuf,

@@ -329,10 +329,12 @@ impl Supervisor {
     }
 }
 
-/// Returns the environment variable that disables transparent huge pages in the allocator, for
-/// nodes and metadata replicas. Returns `None` if the variable is already set. With huge pages,
-/// each thread takes at least 2 MiB, which across 14 nodes and 3 replicas is most of an idle
-/// cluster's memory. Gateways keep huge pages for throughput.
+/// Returns the environment variable that disables transparent huge pages in the allocator. With
+/// huge pages, each thread takes at least 2 MiB. For 14 nodes and 3 replicas, that would be most of
+/// an idle cluster's memory.
+///
+/// Returns `None` for gateways, which keep huge pages for throughput, and if the variable is
+/// already set.
 fn disable_huge_pages_env_var(arguments: &[String]) -> Option<(&'static str, &'static str)> {
     const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
     let is_gateway = arguments.first().is_some_and(|role| role == "gateway");
@@ -359,8 +361,8 @@ async fn next_line_or_pending<R: tokio::io::AsyncBufRead + Unpin>(
 }
 
 /// Waits until the process should be started again: on `ControlMessage::Start`, or after `backoff`
-/// if it is set. A `Kill` or `Stop` message cancels the backoff. Returns `false` if the control
-/// channel is closed.
+/// if it is set. A `Kill` or `Stop` message cancels the automatic restart. Returns `false` if the
+/// control channel is closed.
 async fn wait_for_start(
     control_receiver: &mut mpsc::Receiver<ControlMessage>,
     backoff: Option<Duration>,

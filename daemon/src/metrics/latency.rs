@@ -56,8 +56,7 @@ impl MetricsPage {
         );
     }
 
-    /// Adds the request metrics of each gateway. `gateways` pairs each gateway's name with its
-    /// metrics.
+    /// Adds the request metrics of each gateway. Each entry is a gateway's name and its metrics.
     pub fn add_request_metrics(&mut self, gateways: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway_name: &String| vec![("gateway", gateway_name.clone())];
         let durations = gateways.iter().flat_map(|(gateway, metrics)| {
@@ -255,8 +254,8 @@ mod tests {
     use tenfour_types::metrics::Histogram;
     use tenfour_types::{DiskId, MetaGroupId, NodeId};
 
-    /// Returns the value of one sample. `name_with_labels` is the metric name followed by its labels, exactly
-    /// as they appear in the text of the metrics page.
+    /// Returns the value of one sample. `name_with_labels` must be the metric's name and labels,
+    /// exactly as they appear on the page.
     fn find_metric_value(page: &str, name_with_labels: &str) -> Option<f64> {
         page.lines().find_map(|line| {
             line.strip_prefix(name_with_labels)?

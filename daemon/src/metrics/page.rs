@@ -1,5 +1,6 @@
-//! Builds the metrics page for one scrape. Names follow Prometheus conventions: base units, and
-//! `_total` on counters.
+//! Builds the metrics page for one scrape. Metric names follow Prometheus conventions: they use
+//! base units, and counters end in `_total`. In metric names and labels, "target" means a disk,
+//! except in the metrics for bucket notifications.
 
 use crate::report::counters::Counters;
 use prometheus_client::encoding::text::encode;
@@ -117,8 +118,8 @@ impl MetricsPage {
         }
     }
 
-    /// Adds the progress of the latest lifecycle scan. Adds nothing if no bucket has ever had
-    /// lifecycle rules.
+    /// Adds the progress of the latest lifecycle scan, the daily pass that applies the buckets'
+    /// lifecycle rules. Adds nothing if no bucket has ever had such rules.
     pub fn add_lifecycle(&mut self, lifecycle: &LifecycleProgress) {
         let Some(scan_start_ms) = lifecycle.latest_scan_start_ms() else {
             return;
@@ -137,7 +138,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds the backlog metrics of each event target (a destination for bucket notifications).
+    /// Adds metrics on the undelivered events of each notification target, which is a destination
+    /// for bucket notifications.
     fn add_event_backlogs(&mut self, backlogs: &BTreeMap<String, EventBacklog>) {
         let samples_of = |read_field: fn(&EventBacklog) -> f64| {
             backlogs.iter().map(move |(target_name, backlog)| {
@@ -271,8 +273,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds one gauge for each metadata group on each replica. The gauge shows how long the group's
-    /// full memtables have been waiting to be flushed.
+    /// Adds one gauge for each metadata Raft group on each replica. The gauge shows how long the
+    /// group's full memtables have been waiting to be flushed.
     pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
         let samples = waits.iter().map(|wait| {
             let labels = vec![
@@ -293,8 +295,8 @@ impl MetricsPage {
             tolerance,
             ..
         } = health;
-        // When data is already unavailable, there is no failure count. Export -1 instead of
-        // omitting the metric, because a missing metric triggers no alert.
+        // If data is already unavailable, the number of tolerated failures is undefined. Export -1
+        // instead of omitting the metric, because a missing metric triggers no alert.
         let count_or_minus_one = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
             let help = "Number of additional nodes that can fail without data loss; -1 if some objects are \

@@ -1,4 +1,5 @@
-//! Decides whether a metadata replica has caught up with the leaders of its Raft groups.
+//! Decides whether a metadata replica has caught up with the leaders of its Raft groups. Group 0
+//! holds the cluster configuration, and the other groups hold objects.
 
 use super::readiness::{NotReadyReason, Readiness};
 use std::convert::Infallible;
@@ -10,8 +11,8 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Polls all metadata replicas forever, and sets `readiness` according to whether the local replica
-/// has caught up. The local replica is identified by its address, because its id changes when it
+/// Polls all metadata replicas forever, and updates `readiness` to show whether the local replica
+/// has caught up. The local replica is identified by its address, because it gets a new id when it
 /// rejoins after losing its data.
 pub(super) async fn monitor_catch_up(
     config: &MetadataConfig,
@@ -65,9 +66,9 @@ fn check_caught_up(
         } = leader_status;
         let is_member = voters.contains(&own_replica_id) || learners.contains(&own_replica_id);
         // Every replica must be a member of group 0, but need not be a member of the other groups.
-        // However, this replica may have lost its data and rejoined under a new id. An unresponsive
-        // voter in any group may then be its old id, so this replica is not ready until it has
-        // replaced that voter.
+        //
+        // If a voter of this group does not respond, it may be this replica's old id, from before a
+        // data loss. This replica is then not ready until it has replaced that voter.
         if !voters.contains(&own_replica_id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {

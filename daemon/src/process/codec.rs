@@ -23,7 +23,7 @@ pub fn check_available(name: &str) -> Result<()> {
     }
 }
 
-/// Opens the named codec. With `auto`, a GPU is not used until [`Encoder::calibrate`] has
+/// Opens the named codec. With `auto`, the GPU is not used until [`Encoder::calibrate`] has
 /// benchmarked it.
 pub fn open(name: &str) -> Result<Encoder> {
     let best_cpu_codec = tenfour_erasure::best_codec;
@@ -103,14 +103,13 @@ impl Encoder {
             }
             Err(error) => tracing::warn!(%error, %gpu, "failed to benchmark the GPU"),
         }
-        // Keep a GPU that has failed, so that its counters are still reported.
+        // Do not release a GPU that has failed, so that its counters are still reported.
         let should_release = !gpu.is_useful() && gpu.failure().is_none();
         if let Some(gpu) = self.gpu.take_if(|_| should_release) {
             gpu.release();
         }
     }
 
-    /// Returns the GPU's counters, if there is a GPU.
     pub fn counters(&self) -> impl Iterator<Item = (String, u64)> {
         let counters = self.gpu.iter().flat_map(Gpu::counters);
         counters.map(|(name, value)| (name.to_owned(), value))

@@ -16,7 +16,6 @@ use tokio::time::sleep;
 
 /// Maximum number of console connections. Each browser opens a few.
 const CONNECTIONS_MAX: usize = 256;
-/// Interval between bind attempts while the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Derives the console's HTTP and admin configurations from those of the S3 listener.
@@ -56,8 +55,9 @@ pub fn config(
     )))
 }
 
-/// Serves the console, and records the metrics history for its charts, until `shutdown` resolves.
-/// If the console's port is in use, keeps retrying the bind; the S3 listener is not affected.
+/// Serves the console until `shutdown` resolves. Also records the metrics history that the
+/// console's charts show. If the console's port is in use, keeps retrying the bind without
+/// affecting the S3 listener.
 pub async fn serve(
     gateway: &Gateway,
     configs: Option<(HttpConfig, AdminConfig)>,

@@ -19,7 +19,6 @@ use tokio::time::timeout;
 const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept(2)`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// How often the counters are logged, when they have changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A listening socket whose file is removed on drop.
@@ -29,8 +28,8 @@ pub struct CounterSocket {
 }
 
 impl CounterSocket {
-    /// Listens at `path`, replacing any existing socket. The path belongs to one gateway, which
-    /// never runs twice at the same time, so an existing socket is always stale.
+    /// Listens at `path`, replacing any existing socket. Only one gateway process uses this path at
+    /// a time, so an existing socket is always stale.
     pub fn open(path: &Path) -> Result<Self> {
         let error_context = || format!("failed to listen on {}", path.display());
         match std::fs::remove_file(path) {
@@ -73,7 +72,7 @@ impl Drop for CounterSocket {
     }
 }
 
-/// Logs the counters periodically. Never returns.
+/// Logs the non-zero counters every `LOG_INTERVAL`, if any counter has changed. Never returns.
 pub async fn log_periodically(take_snapshot: impl Fn() -> Counters) {
     let mut last_logged_counters = Counters::new();
     loop {

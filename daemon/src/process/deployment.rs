@@ -6,8 +6,8 @@ use std::env;
 use std::path::{Path, absolute};
 use tenfour_admin::Deployment;
 
-/// Detects the deployment type. `is_supervised` means that the gateway exits with its parent
-/// process, as gateways started by `tenfour up` do.
+/// Detects the deployment type. `is_supervised` is true if the gateway exits together with its
+/// parent process, as gateways started by `tenfour up` do.
 pub(super) fn detect_deployment(config_path: &Path, is_supervised: bool) -> Deployment {
     let path = absolute(config_path).unwrap_or_else(|_| config_path.to_owned());
     let cluster_dir = path.ancestors().nth(2);

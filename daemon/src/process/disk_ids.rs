@@ -1,8 +1,9 @@
 //! Assigns ids to disks that have no fixed id in the node's configuration.
 //!
 //! A disk's superblock records its id, so an id has to be chosen only for a directory without a
-//! superblock. Such a directory could be the unmounted mount point of a registered disk. Invariant:
-//! in that case it does not become a new disk, unless the registered disk is marked lost.
+//! superblock. Such a directory could be the unmounted mount point of a disk that is registered in
+//! the cluster map. It is therefore given that disk's id. It gets a new id only if none of the
+//! node's registered disks is missing, or if the missing ones are marked lost.
 
 use crate::config::DiskSection;
 use anyhow::{Context, Result};
@@ -44,7 +45,8 @@ pub(super) fn assign_ids(
     for (section, contents) in dirs {
         let id = match contents {
             _ if !section.has_automatic_id() => Some(DiskId(section.id)),
-            // A second directory with the same superblock is a copy, or the same disk mounted twice.
+            // If an earlier directory has the same disk id, this one is a copy of that disk, or the
+            // same disk mounted twice. It does not get the id.
             DirContents::Disk(id) if !taken_ids.contains(id) => Some(*id),
             _ => None,
         };
@@ -76,7 +78,8 @@ pub(super) fn assign_ids(
             candidates.find(|id| !taken_ids.contains(id) && !map.disks.contains_key(id))
         };
         // A missing or unreadable directory keeps the id of a lost disk, so that `tenfour status`
-        // still shows that disk. An empty directory is a replacement, and gets a new id.
+        // still shows that disk. An empty directory is taken to be a replacement disk, and gets a
+        // new id.
         let find_lost_id = || {
             unclaimed_registered_ids()
                 .next_back()

@@ -1,9 +1,10 @@
-//! Determines which disk (`[[target]]` in the configuration) each configured directory holds.
+//! Determines which disk each of a node's configured directories holds. Each directory has a
+//! `[[target]]` section in the configuration.
 //!
 //! The metadata service decides whether a disk is new. An empty directory is never initialized with
-//! a disk id that the service already knows. If an empty directory is configured with a known id
-//! and with `replace_lost`, it becomes a new disk that replaces the lost one. The service assigns
-//! the new id, which is then recorded in the directory's superblock.
+//! a disk id that the service already knows, because that disk's contents were lost. With the
+//! `replace_lost` option, the directory becomes a new disk that replaces the lost one. The service
+//! assigns the new id, which is then recorded in the directory's superblock.
 //!
 //! A directory with a damaged superblock is treated like an empty one, after its remaining files
 //! (leftovers) are moved aside.
@@ -31,15 +32,15 @@ pub struct ConfiguredDisk<'a> {
     pub section: &'a DiskSection,
     pub id: DiskId,
     pub(super) capacity_bytes: u64,
-    /// Set if the directory holds leftover files of a lost disk, and could not be renamed at
-    /// startup because it is a mount point. No replacement disk can be created in the directory
-    /// while those files remain.
+    /// Set if the directory holds leftovers that could not be moved aside at startup, because the
+    /// directory is a mount point. No replacement disk can be created there while those files
+    /// remain.
     pub(super) is_blocked_by_leftovers: bool,
 }
 
 impl ConfiguredDisk<'_> {
-    /// Returns the disk's configuration for starting the node. The disk may be initialized only if
-    /// its id is not in the cluster map, that is, if the disk has never been in use.
+    /// Returns the configuration with which the node opens this disk. The node may initialize the
+    /// disk only if its id is not in the cluster map, which means that it was never in use.
     pub fn to_disk_config(&self, map: &ClusterMap) -> DiskConfig {
         DiskConfig {
             id: self.id,
@@ -49,7 +50,7 @@ impl ConfiguredDisk<'_> {
         }
     }
 
-    /// Returns the capacity in GiB, but at least 1.
+    /// Returns the disk's weight for shard placement: its capacity in GiB, but at least 1.
     pub fn placement_weight(&self) -> u32 {
         (self.capacity_bytes >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
@@ -136,8 +137,8 @@ fn inspect_dir(section: &DiskSection, cluster_id: ClusterId, node_id: NodeId) ->
 /// Returns the capacity of the disk `id`. Without a configured capacity, this is normally the size
 /// of the directory's file system.
 ///
-/// A known disk without a superblock may be unmounted, so its directory may be on another file
-/// system. In that case, the capacity in the cluster map is used instead.
+/// However, a known disk without a superblock may be unmounted, and the size would then be that of
+/// another file system. The capacity recorded in the cluster map is used instead.
 fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
     match map.disks.get(&id) {
         Some(disk)

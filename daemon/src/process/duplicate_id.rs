@@ -1,8 +1,8 @@
 //! Detects that a node's `id` belongs to another machine, typically because the configuration file
 //! was copied from there.
 //!
-//! Without this check, the cluster would mistake this machine for the other one. It would then find
-//! the other machine's disks missing, and mark them lost.
+//! Without this check, the cluster would mistake this machine for the other one. The other
+//! machine's disks would then seem to be missing, and would be marked lost.
 
 use super::disks::configured_disk_ids;
 use crate::config::{DiskSection, NodeFile};

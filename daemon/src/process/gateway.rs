@@ -1,10 +1,11 @@
 //! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the storage nodes over the
 //! internal network (the fabric).
 //!
-//! The gateway binds its port first, and takes its lease (its registration with the metadata
-//! service) last. Taking a lease ends any earlier lease under the same gateway name. This order
-//! therefore ensures that a failed start cannot disturb a running gateway of that name. The lease
-//! is released on every orderly exit, including a shutdown requested during startup.
+//! A gateway registers with the metadata service by taking a lease. This ends any earlier lease
+//! under the same gateway name. The gateway therefore binds its port first and takes its lease
+//! last, so that a failed start cannot disturb a running gateway of that name.
+//!
+//! The lease is released on every orderly exit, including a shutdown requested during startup.
 
 use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
@@ -49,8 +50,9 @@ const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
 /// Minimum interval between deliveries of bucket access logs. Each delivery creates one object per
 /// logged bucket.
 const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Valid nonzero values of the `direct_read_window` option, in bytes. The option limits the data in
-/// flight from storage nodes straight to one client.
+/// Valid nonzero values of the `direct_read_window` option, in bytes. In a direct read, storage
+/// nodes send data straight to the client. The option limits how much of that data is in flight to
+/// one client.
 const DIRECT_READ_WINDOW_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
 /// `coredump_filter` value (see core(5)) that dumps ELF headers and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
@@ -58,8 +60,8 @@ const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 const STARTING_MESSAGE: &str =
     "the gateway is starting and waiting for the metadata service; see its log for details";
 
-/// The gateway state that an operator command needs when it runs inside a gateway, invoked through
-/// the admin API.
+/// The admin API can run operator commands inside a gateway. This is the gateway state that those
+/// commands need.
 pub struct GatewayCommandContext {
     pub gateway: Gateway,
     pub name: String,
@@ -324,9 +326,9 @@ async fn serve_until_shutdown(
     ));
 }
 
-/// Waits for a shutdown signal, and marks the gateway as draining. After SIGTERM, also waits for
-/// `drain_period`, so that load balancers can move traffic away. A second signal cuts that wait
-/// short.
+/// Waits for a shutdown signal, and marks the gateway as draining, which makes its readiness check
+/// fail. After SIGTERM, also waits for `drain_period`, so that load balancers can move traffic
+/// away. A second signal cuts that wait short.
 async fn wait_for_signal_and_drain(
     gateway: &Gateway,
     drain_period: Duration,
@@ -496,8 +498,9 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     }))
 }
 
-/// Returns the part of `rdma_memory` that is reserved for HTTP requests with an RDMA token
-/// (`x-amz-rdma-token`). Returns 0 if `rdma_listen` is not set or there is no RDMA device.
+/// Returns how much of `rdma_memory` is reserved for HTTP requests that ask for an RDMA transfer
+/// with the `x-amz-rdma-token` header. Returns 0 if `rdma_listen` is not set or there is no RDMA
+/// device.
 fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     let token_memory_bytes = file.rdma_token_memory.as_usize();
     if file.rdma_listen.is_empty()
@@ -516,8 +519,8 @@ fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     Ok(token_memory_bytes)
 }
 
-/// Returns the configuration for RDMA transfers requested through HTTP headers. These transfers are
-/// disabled unless `rdma_listen` is set.
+/// Returns the configuration for RDMA transfers that are requested with the `x-amz-rdma-token`
+/// header. These transfers are disabled unless `rdma_listen` is set.
 fn rdma_token_config(file: &GatewayFile) -> Result<TokenConfig> {
     if file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());

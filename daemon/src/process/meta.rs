@@ -22,8 +22,8 @@ use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
-/// File descriptors needed per metadata group (one Raft group and its store). A store keeps up to
-/// 900 files open.
+/// File descriptors needed per metadata group. Each of these Raft groups has its own store, which
+/// keeps up to 900 files open.
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
 /// Returns the number of file descriptors that a replica needs. Counts the initial metadata groups,
@@ -114,10 +114,10 @@ pub fn bootstrap_marker_paths(config_path: &Path, data_dir: &Path) -> [PathBuf; 
     })
 }
 
-/// Returns whether `bootstrap` is set and no marker file records an earlier bootstrap.
+/// Returns whether the `bootstrap` option is set and no marker file records an earlier bootstrap.
 ///
-/// Only the bootstrap reads the credentials file. The markers therefore let an operator delete that
-/// file afterwards and leave `bootstrap` set.
+/// The credentials file is read only if this returns true. After the bootstrap, an operator can
+/// therefore delete that file and leave `bootstrap` set.
 pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
     let marker_paths = bootstrap_marker_paths(config_path, &file.dir);
     file.bootstrap && !marker_paths.iter().any(|marker| marker.exists())

@@ -34,7 +34,8 @@ use std::path::PathBuf;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-/// Line that a server process prints once it is serving.
+/// Line that a server process prints on standard output once it is serving. `tenfour up`, which
+/// supervises the processes of a single-machine cluster, waits for this line.
 pub const READY_LINE: &str = "tenfour: ready";
 /// File descriptors that every process needs for connections, including those that are being
 /// closed.
@@ -119,8 +120,8 @@ pub fn announce_ready() {
 /// The kind of shutdown that was requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ShutdownKind {
-    /// SIGTERM, as sent by service managers. The rest of the cluster keeps running, so traffic may
-    /// need to be drained first.
+    /// SIGTERM, as sent by service managers. The rest of the cluster keeps running, so the process
+    /// may need to let traffic move away before it exits.
     Graceful,
     /// SIGINT, or the supervisor closed standard input. Exit without draining.
     Immediate,

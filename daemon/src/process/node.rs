@@ -1,5 +1,8 @@
 //! `tenfour node`: a storage server. Opens its disks, registers in the cluster map, sends
 //! heartbeats, and runs repair, garbage collection and scrub in the background.
+//!
+//! A node that is marked out has been taken out of the cluster, and its shards are rebuilt on other
+//! nodes.
 
 use super::disks::{ConfiguredDisk, resolve_configured_disks};
 use super::duplicate_id::reject_duplicate_id;
@@ -40,11 +43,10 @@ const DESCRIPTORS_PER_DISK: usize = 150;
 /// File descriptors needed per `client_listen` address, which can have both a `tcp` and a `verbs`
 /// listener.
 const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * CLIENT_CONNECTIONS_MAX;
-/// How often a node that is not serving checks whether it was marked out (taken out of the cluster)
-/// or returned to service.
+/// How often a node that is not serving checks whether it was marked out or returned to service.
 const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that is still opening its disks after this long starts sending heartbeats. The delay
-/// ensures that a crash-looping node sends none, so that it is marked down.
+/// A node that is still opening its disks after this long starts sending heartbeats. A
+/// crash-looping node never gets that far, so it is still marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the number of file descriptors that a node needs for its disks, and for the clients that
@@ -142,8 +144,8 @@ async fn run_node(
 enum StopReason {
     Shutdown,
     MarkedOut,
-    /// None of the node's disks is available. The caller must start the node again. If still no
-    /// disk is present, `open_disks_and_register` then waits for one.
+    /// None of the node's disks is available. The caller must start the node again. If the disks
+    /// are still missing then, `open_disks_and_register` waits for one to appear.
     NoDiskAvailable,
 }
 
@@ -190,8 +192,8 @@ struct RunningNode<'a> {
     missing_disk_timeout: Duration,
 }
 
-/// Opens the disks and registers the node. If no disk is present, returns `None`, but only after a
-/// disk has appeared or the node has been marked out.
+/// Opens the disks and registers the node. If no disk is present, waits until one appears or the
+/// node is marked out, and then returns `None`.
 async fn open_disks_and_register<'a>(
     file: &'a NodeFile,
     metadata: &Metadata,
@@ -273,8 +275,8 @@ async fn open_disks_and_register<'a>(
     Ok(None)
 }
 
-/// Whether the node should wait for its disks to be mounted: `error` means that all disks are
-/// missing, and none has `replace_lost` set.
+/// Whether the node should wait for its disks to be mounted. That is the case if `error` says that
+/// all disks are missing, and no disk has the `replace_lost` option.
 fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.disks.iter().any(|section| section.replace_lost)
 }
@@ -310,8 +312,8 @@ struct BackgroundTasks {
     scrub: Scrub,
 }
 
-/// Checks that the node has opened its disks, and that repair has caught up. While the node was
-/// down, its shards were written to other nodes; repair must have fetched them back.
+/// Checks that the node has opened its disks, and that repair has caught up. Shards that belong on
+/// this node were written to other nodes while it was down. Repair must have fetched them back.
 fn check_caught_up(
     node: &Node,
     repair: &Repair,
@@ -438,7 +440,7 @@ pub(super) fn client_dc_memory_bytes(file: &NodeFile) -> Result<usize> {
 
 /// Expands `addresses`, the value of the configuration option `option_name`, into listen endpoints.
 /// Wildcard addresses are rejected, because the endpoints are advertised to peers.
-/// `peer_description` names these peers in the error message.
+/// `peer_description` names those peers in the error message, for example "gateways".
 fn parse_listen_option(
     fabric: Fabric,
     addresses: &[String],
@@ -462,9 +464,9 @@ fn parse_listen_option(
     Ok(endpoints)
 }
 
-/// Fails if `unknown_disk_id` is set. It identifies a disk that has served this cluster, but that the
-/// metadata service does not know. Such a disk shows that the metadata was lost, and that an empty
-/// metadata service was bootstrapped in its place.
+/// Fails if `unknown_disk_id` is set. The caller passes the id of a disk that has served this
+/// cluster but is unknown to the metadata service. Such a disk shows that the metadata was lost,
+/// and that an empty metadata service was bootstrapped in its place.
 fn reject_reinitialized_metadata(unknown_disk_id: Option<DiskId>) -> Result<()> {
     let Some(disk_id) = unknown_disk_id else {
         return Ok(());
@@ -480,9 +482,9 @@ fn reject_reinitialized_metadata(unknown_disk_id: Option<DiskId>) -> Result<()> 
 /// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node
 /// keeps serving shards while the metadata service is unreachable.
 ///
-/// The node adopts a new cluster map only at its next heartbeat, while gateways learn of the map
-/// immediately. Because of this head start, the node rejects a gateway's requests as stale only if
-/// the gateway is more than one heartbeat interval behind.
+/// The node rejects requests from a gateway whose cluster map is older than its own. Gateways learn
+/// of a new map immediately, but the node adopts it only at its next heartbeat. So only a gateway
+/// that is more than one heartbeat interval behind is rejected.
 async fn heartbeat_loop(
     metadata: &Metadata,
     file: &NodeFile,
@@ -505,14 +507,14 @@ async fn heartbeat_loop(
         LogLimiter::default(),
     );
     loop {
-        // Report a lost disk, or a disk that opened late, without waiting for the next tick.
+        // Wake up before the next tick if a disk is lost (poisoned), or if a disk opens late.
         tokio::select! {
             _ = ticks.tick() => {}
             Ok(()) = poisoned_disks_watch.changed() => {}
             Ok(()) = open_disks_watch.changed() => {
-                // If the query for unknown disks fails, carry on. No data is at risk: garbage
-                // collection on a disk never trusts a metadata service that was bootstrapped after
-                // that disk came into use.
+                // If the query for unknown disks fails, carry on. No data is at risk, because a
+                // disk's garbage collector never trusts a metadata service that was bootstrapped
+                // after the disk came into use.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.wait_until_all_disks_failed() => match should_wait_for_disks(&error, file) {
@@ -525,8 +527,8 @@ async fn heartbeat_loop(
             .await?;
         let mut lost_disk_ids: Vec<DiskId> = poisoned_disks_watch.borrow_and_update().clone();
         // If a lost disk can be replaced, exit instead of reporting the loss. The restarted process
-        // reports the loss together with the replacement disk, so that the lost disk's placement
-        // group slots are reassigned only once.
+        // reports the loss and the replacement disk together. The lost disk's shards are then
+        // reassigned once instead of twice.
         let disk_to_replace = disks
             .iter()
             .find(|disk| lost_disk_ids.contains(&disk.id) && disk.needs_replacement());
@@ -575,7 +577,7 @@ async fn heartbeat_loop(
             repair: repair_progress,
             gc: gc_progress,
             scrub: scrub_progress,
-            // The first feature level (`Level::FIRST`) does not support this field.
+            // A cluster at the oldest feature level (`Level::FIRST`) does not support this field.
             is_opening: node.is_waiting_for_first_disk() && metadata.level() > Level::FIRST,
             disks: node
                 .disk_statuses()
@@ -605,10 +607,10 @@ async fn heartbeat_loop(
                     // heartbeat tries again.
                     drop(metadata.refresh_map().await);
                 } else if response.epoch < map.epoch {
-                    // The service's map is older than this node's. Either the responding replica
-                    // lags behind, or the metadata was lost and bootstrapped again. In the second
-                    // case, this node has a disk that the service does not know, so query for one.
-                    // If the query fails, the next heartbeat repeats it.
+                    // The metadata service's map is older than this node's. Either the responding
+                    // replica lags behind, or the metadata was lost and bootstrapped again. To
+                    // detect the second case, look for a disk that the service does not know. If
+                    // the query fails, the next heartbeat repeats it.
                     reject_reinitialized_metadata(
                         node.find_disk_unknown_to_metadata(metadata)
                             .await

@@ -33,8 +33,8 @@ impl Registration {
         self.map_epoch.is_some_and(|epoch| map.epoch >= epoch)
     }
 
-    /// Registers the node if it has not registered yet, or has opened a new disk since. Does
-    /// nothing while none of its disks is open.
+    /// Registers the node if it has not registered yet, or if it has opened a new disk since it
+    /// last registered. Does nothing while none of its disks is open.
     pub(super) async fn register_if_needed(
         &mut self,
         metadata: &Metadata,
@@ -77,9 +77,9 @@ impl Registration {
     }
 }
 
-/// Returns the endpoints to advertise. Host names are kept, so that peers can find the node after
-/// its address changes. Feature levels below `HOST_NAMES_LEVEL` support only IP addresses, so at
-/// those levels the names are resolved.
+/// Returns the endpoints to advertise to other machines. Host names are kept, so that peers can
+/// find the node after its address changes. If the cluster's feature level is below
+/// `HOST_NAMES_LEVEL`, peers understand only IP addresses, so the names are resolved.
 async fn advertised_endpoints(endpoints: &[Endpoint], feature_level: Level) -> Result<Vec<String>> {
     let mut endpoint_texts = Vec::new();
     for endpoint in endpoints {

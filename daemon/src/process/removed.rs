@@ -24,7 +24,7 @@ impl fmt::Display for NodeRemovedError {
     }
 }
 
-/// Whether the cluster has removed a node.
+/// Whether the node `node_id` was removed from the cluster.
 pub async fn was_removed(metadata: &Metadata, node_id: NodeId) -> Result<bool> {
     match metadata
         .cluster_query(ClusterQuery::WasRemoved { node: node_id })
@@ -32,7 +32,7 @@ pub async fn was_removed(metadata: &Metadata, node_id: NodeId) -> Result<bool> {
     {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
         // The cluster does not support this query until its upgrade completes. Assume that the node
-        // was not removed; a removed node still detects its removal when it restarts.
+        // was not removed. If it was, it finds out when it next restarts.
         Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(false),
         Err(error) => Err(error.into()),
     }

@@ -1,6 +1,6 @@
 //! Tracks changes in the set of metadata replicas. Every process saves the replicas' current
-//! addresses to a local cache file. If a replica's `replaces` option names a lost replica, the new
-//! replica also becomes a Raft voter in place of the lost one.
+//! addresses to a local cache file. A replica configured with `replaces = N` also takes over as
+//! Raft voter from the lost replica N.
 
 use crate::config::{ClusterSection, save_known_replicas};
 use crate::connect::connect;
@@ -14,7 +14,6 @@ use tenfour_types::{HostPort, LogLimiter, Scaled};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// Delay before retrying a failed replica replacement.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves the replicas' addresses now, and after each change that the metadata client reports.
@@ -37,8 +36,7 @@ pub(super) async fn save_addresses_from_client(
     }
 }
 
-/// Saves the replicas' addresses whenever they change, according to `server`'s own view of the Raft
-/// membership.
+/// Saves the replicas' addresses whenever the Raft membership of the local `server` changes.
 pub(super) async fn save_addresses_from_server(
     server: &MetadataServer,
     config_path: &Path,
@@ -67,8 +65,9 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, addresses: Vec<Hos
     }
 }
 
-/// Makes this process's replica, at `own_address`, a voter in place of `old_replica_id`. Retries until
-/// that succeeds. Does nothing if the old replica is no longer a member of any metadata group.
+/// Makes this process's replica, at `own_address`, a voter in place of `old_replica_id`. Retries
+/// until that succeeds. Does nothing if the old replica has already left all metadata groups (the
+/// Raft groups of the metadata service).
 pub(super) async fn replace_voter_with_retries(
     cluster: ClusterSection,
     own_address: HostPort,
@@ -103,8 +102,8 @@ async fn replace_voter(
     {
         bail!("metadata group {} has no leader", group.group);
     }
-    // If the cluster can move groups between replicas, the old replica may host some groups without
-    // being a voter in group 0, where it is a learner. It must be replaced in that case too.
+    // If the cluster can move groups between replicas, the old replica may be only a learner. It
+    // must be replaced in that case too.
     let can_move_groups = metadata.group_locations().await?.is_some();
     let has_old_replica = |group: &GroupStatus| {
         group.voters.contains(&old_replica_id)

@@ -13,12 +13,12 @@ use tenfour_placement::{ClusterMap, Disk, DiskState};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId, Scaled};
 
-/// Returns the ids of the disks that the node's configuration accounts for: the configured ids, and
-/// the ids of other disks found in configured directories.
+/// Returns the ids of the disks that the node's configuration accounts for. These are the
+/// configured ids, and the ids of any other disks that were found in the configured directories.
 ///
-/// A replacement disk's id is recorded only in its directory. An unreadable directory with
-/// `replace_lost` could therefore hold any disk. If there is such a directory, all disks in the map
-/// count as configured.
+/// A directory with the `replace_lost` option may hold a replacement disk, whose id is recorded
+/// only in that directory. If such a directory is unreadable, it could hold any disk, so all disks
+/// in the map count as configured.
 pub fn configured_disk_ids(
     disks: &[ConfiguredDisk<'_>],
     node: &Node,

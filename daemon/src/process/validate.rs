@@ -52,8 +52,8 @@ fn require_min_size(option_name: &str, size: ByteSize, min_bytes: usize) -> Resu
     Ok(())
 }
 
-/// Checks the syntax of the addresses in a `listen`, `client_listen` or `rdma_listen` option.
-/// Returns only the TCP `HOST:PORT` entries.
+/// Checks the syntax of all entries in a `listen`, `client_listen` or `rdma_listen` option. Returns
+/// only the TCP `HOST:PORT` entries.
 fn parse_fabric_addresses(option_name: &str, addresses: &[String]) -> Result<Vec<HostPort>> {
     let mut host_ports = Vec::new();
     for address in addresses {
@@ -98,7 +98,7 @@ pub fn reject_port_conflicts(listen_addresses: &[HostPort]) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the path of a socket among `addresses` is too long to be bound.
+/// Fails if one of `addresses` is a Unix socket path that is too long to be bound.
 fn require_short_socket_paths(option_name: &str, addresses: &[String]) -> Result<()> {
     for address in addresses {
         let path = address.strip_prefix("shm:").unwrap_or(address);

@@ -1,4 +1,5 @@
-//! Reads gateways' cumulative counters from their Unix sockets.
+//! Reads gateways' metrics from their Unix sockets. Each gateway has two sockets in the same
+//! directory: one serves its cumulative counters, and the other its request metrics.
 
 use anyhow::Result;
 use serde::de::DeserializeOwned;
@@ -13,7 +14,6 @@ use tokio::time::timeout;
 
 /// Timeout for reading from a gateway's socket.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum response size.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// Counters by name.
@@ -31,14 +31,14 @@ pub async fn read_totals(socket_paths: &[PathBuf]) -> Option<Counters> {
     totals
 }
 
-/// Returns the counters of each gateway that responds, paired with the gateway's name (its socket's
-/// file name without the extension).
+/// Returns the name and counters of each gateway that responds. The name is the socket's file name
+/// without the extension.
 pub async fn read_per_gateway(socket_paths: &[PathBuf]) -> Vec<(String, Counters)> {
     read_from_each_socket(socket_paths.to_vec()).await
 }
 
-/// Returns the request metrics of each gateway that responds. `socket_paths` holds the paths of the
-/// gateways' counter sockets. Each gateway's request metrics socket is next to its counter socket.
+/// Returns the name and request metrics of each gateway that responds. The paths passed in are
+/// those of the counter sockets.
 pub async fn read_request_metrics<T: DeserializeOwned>(
     socket_paths: &[PathBuf],
 ) -> Vec<(String, T)> {
@@ -98,9 +98,9 @@ async fn read_json_from_socket<T: DeserializeOwned>(path: &Path) -> Result<T> {
 pub struct StageUsage {
     pub name: &'static str,
     pub run_count: u64,
-    /// Time spent running, excluding waits.
+    /// Time spent executing the stage, excluding waits.
     pub busy_seconds: f64,
-    /// Wall-clock time.
+    /// Wall-clock time, including waits.
     pub wall_seconds: f64,
 }
 
@@ -129,7 +129,7 @@ pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<Stag
         .collect()
 }
 
-/// Adds each counter's increase between the two snapshots to `sums`.
+/// Adds each counter's increase between the two snapshots to that counter's entry in `sums`.
 pub fn add_counter_increases(
     sums: &mut Counters,
     old_counters: &Counters,

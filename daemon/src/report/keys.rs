@@ -1,4 +1,6 @@
-//! Reports on the cluster's encryption keys, and on gateways that cannot use them.
+//! Reports on the cluster's encryption keys, and on gateways that cannot use them. The keys are
+//! stored in the metadata service, each wrapped (encrypted) by a master key that only the gateways
+//! have.
 
 use super::counters::Counters;
 use tenfour_kms::key_id_from_name;
@@ -27,7 +29,7 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
 }
 
 /// Returns the lines about encryption keys for `tenfour status`. The result is empty if the cluster
-/// has no keys and no gateway has a missing or wrong master key. `counters` holds the counters
+/// has no keys, unless a gateway has a missing or wrong master key. `counters` holds the counters
 /// summed over all gateways.
 pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);

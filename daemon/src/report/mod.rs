@@ -1,5 +1,5 @@
-//! Reports on this machine's gateways: their counters, and the status of the encryption keys.
-//! [`tenfour_report`] covers the rest of the cluster.
+//! Reports on the counters of the gateways on this machine, and on the status of the encryption
+//! keys. The reports on the rest of the cluster are in [`tenfour_report`].
 
 pub mod counters;
 pub mod keys;

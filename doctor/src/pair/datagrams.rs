@@ -36,8 +36,8 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Echoes datagrams from `peer_ip` that start with `token`, the session's random identifier. Never
-/// returns. Does nothing if `socket` is `None`.
+/// Echoes the datagrams from `peer_ip` that start with `token`, a random value that identifies the
+/// session. Never returns. If `socket` is `None`, just waits forever.
 pub async fn echo_datagrams(
     socket: Option<&UdpSocket>,
     token: [u8; 16],
@@ -52,8 +52,8 @@ pub async fn echo_datagrams(
             Ok((len, source))
                 if source.ip().to_canonical() == peer_ip && datagram.starts_with(&token) =>
             {
-                // Ignore send errors: if the datagram exceeds this host's MTU, the missing echo is
-                // the correct result for the peer's probe.
+                // Ignore send errors. If the datagram exceeds this host's MTU, the peer is meant to
+                // get no echo.
                 let _ = socket
                     .send_to(datagram.get(..len).unwrap_or_default(), source)
                     .await;
@@ -123,8 +123,8 @@ async fn send_and_await_echo(socket: &UdpSocket, token: [u8; 16], payload_bytes:
     false
 }
 
-/// Returns the outgoing interface for `peer_ip`, according to `/proc/net/route`. Returns `None` for
-/// a remote IPv6 peer, since that table is IPv4 only.
+/// Returns the outgoing interface for `peer_ip`, according to `/proc/net/route`. That table is IPv4
+/// only, so this returns `None` for a remote IPv6 peer.
 pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) -> Option<String> {
     if local_ip == peer_ip || peer_ip.is_loopback() {
         return Some("lo".to_owned());

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Serves other hosts until a shutdown signal arrives.
+/// Serves `tenfour doctor --peer` sessions from other hosts until a shutdown signal arrives.
 pub async fn serve(root: &HostRoot, host_config: &HostConfig, address: SocketAddr) -> Result<()> {
     let key = cluster_key(host_config)?;
     let listener = TcpListener::bind(address)
@@ -124,8 +124,8 @@ async fn serve_peer(
     }
 }
 
-/// Returns the TCP listen addresses configured for this host's tenfour processes, and a temporary
-/// listener for each address that is not in use yet.
+/// Returns the ports that the peer should test, which are the TCP listen addresses of this host's
+/// tenfour processes. Also returns a temporary listener for each address that is not in use yet.
 pub(super) async fn open_test_ports(
     host_config: &HostConfig,
     local_ip: IpAddr,
@@ -138,7 +138,8 @@ pub(super) async fn open_test_ports(
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
                 _ => SocketAddr::new(local_ip, endpoint.port()),
             };
-            // A peer on another host would connect to its own loopback interface.
+            // Skip loopback addresses if the peer is on another host. It would connect to its own
+            // loopback interface.
             if is_loopback(listen_address.ip()) && !is_loopback(local_ip) {
                 continue;
             }

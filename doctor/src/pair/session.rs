@@ -14,12 +14,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Identifies this protocol in the handshake. Knowing the cluster key does not prove that the peer
-/// is `tenfour doctor`, because every process of the cluster has that key.
+/// Identifies this protocol in the handshake. The cluster key alone does not prove that the peer is
+/// `tenfour doctor`, because every process of the cluster has that key.
 const PROTOCOL_HELLO: &[u8] = b"doctor 1";
 /// Matches the handshake timeout of all other cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum line length; larger than any valid message.
+/// Maximum line length. Every valid message is shorter.
 const LINE_BYTES_MAX: usize = 256 << 10;
 
 /// The server's first message.
@@ -33,8 +33,8 @@ pub struct PeerInfo {
     /// RDMA device, because the device intercepts those datagrams.
     #[serde(rename = "returns_roce")]
     pub echoes_roce: bool,
-    /// TCP listen addresses configured for the tenfour processes on the server's host. Some process
-    /// listens on each of them for the duration of the session.
+    /// TCP listen addresses configured for the tenfour processes on the server's host. If such a
+    /// process is not running, the server listens on its address for the duration of the session.
     #[serde(rename = "offers")]
     pub test_ports: Vec<TestPort>,
 }

@@ -19,8 +19,9 @@ pub(super) const ISA_L_NAME: &str = "isa-l";
 pub(super) const ISA_L_AVX2_NAME: &str = "isa-l-avx2";
 pub(super) const MEMORY_BANDWIDTH_NAME: &str = "bound";
 
-/// Returns all baselines, starting with `reed-solomon-erasure`. The memory bandwidth baselines
-/// share one name, so the benchmark merges their results and reports only the fastest.
+/// Returns all baselines, starting with `reed-solomon-erasure`. There are several variants of the
+/// memory bandwidth loop. They share one name, so the benchmark merges their results and reports
+/// only the fastest.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference_candidate()?)];
     if let Some(path) = &options.isa_l {
@@ -164,9 +165,9 @@ impl Candidate for IsaLCandidate {
     }
 }
 
-/// Measures memory traffic without arithmetic: ten shard reads and one or four shard writes. The
-/// output is meaningless. `Reconstruct1` overwrites the shard that it would rebuild, and all other
-/// operations overwrite the parity shards.
+/// Measures the memory traffic of an operation without its arithmetic: ten shard reads, and one or
+/// four shard writes. The bytes written are meaningless. `Reconstruct1` overwrites the shard that
+/// it would rebuild. All other operations overwrite the parity shards.
 #[cfg(target_arch = "x86_64")]
 struct MemoryBandwidthBaseline {
     traffic_generator: crate::kernel::baselines::TrafficGenerator,

@@ -22,7 +22,7 @@ pub(super) trait Candidate {
 
     fn supports(&self, operation: Operation) -> bool;
 
-    /// Whether the output can be verified. The memory bandwidth baseline has no meaningful output.
+    /// False for the memory bandwidth baseline, which writes meaningless bytes.
     fn has_output(&self) -> bool {
         true
     }
@@ -75,7 +75,7 @@ pub(super) fn split_sources_and_outputs<'a>(
     (inputs, outputs)
 }
 
-/// Returns the plan that computes the operation's output shards from the others.
+/// Returns the source shards and matrix rows from which the operation's output shards are computed.
 pub(super) fn plan(operation: Operation) -> ReconstructionPlan {
     let output_indices = operation.output_indices();
     ReconstructionPlan::new(
@@ -157,8 +157,8 @@ impl Candidate for CodecCandidate {
 }
 
 /// Reconstructs four shards with a plain matrix product, which takes 40 GF(2^8) multiplications per
-/// byte position. It is the baseline for the codec's syndrome decoding, which takes 26
-/// multiplications.
+/// byte position. This is the baseline for the codec's own method (syndrome decoding), which takes
+/// 26.
 struct MatrixProductCandidate {
     name: String,
     kernel: Box<dyn Kernel>,

@@ -58,7 +58,7 @@ impl Default for Options {
 pub enum Operation {
     /// Compute parity from data.
     Encode,
-    /// Compute parity, and the block CRCs of all 14 shards.
+    /// Compute parity, and one CRC for each block of all 14 shards.
     EncodeAndSum,
     /// Reconstruct one data shard.
     Reconstruct1,

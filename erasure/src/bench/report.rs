@@ -18,7 +18,7 @@ pub struct Report {
     pub(super) goal_results: Vec<GoalResult>,
 }
 
-/// The result for one candidate implementation, operation, shard size and cache state.
+/// One measurement result, for one combination of candidate, operation, shard size and cache state.
 #[derive(Debug, Clone)]
 pub struct ThroughputResult {
     /// Name of the candidate implementation. This crate's implementations have names that start
@@ -32,10 +32,11 @@ pub struct ThroughputResult {
     pub residency: Residency,
     /// Median throughput in GB/s, counting only data bytes (ten times the shard size).
     pub gb_per_s: f64,
-    /// Ratio of this throughput to the upper bound set by memory bandwidth. The bound is measured
-    /// with a loop that does the same reads and writes without arithmetic.
+    /// Throughput relative to the limit that memory bandwidth sets. The limit is measured with a
+    /// loop that does the same reads and writes without arithmetic.
     pub to_bound: Option<f64>,
-    /// Throughput relative to `reed-solomon-erasure` with `simd-accel`.
+    /// Throughput relative to the `reed-solomon-erasure` crate, built with its `simd-accel`
+    /// feature.
     pub to_reference: Option<f64>,
     /// Throughput relative to the kernel that ISA-L selects for this processor.
     pub to_isa_l: Option<f64>,

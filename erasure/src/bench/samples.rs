@@ -3,7 +3,7 @@
 
 use crate::bench::Operation;
 
-/// Throughput of one candidate for one operation, with one value per round, in GB/s of data shards.
+/// Throughput of one candidate for one operation. Only the bytes of data shards are counted.
 pub(super) struct Entry {
     pub(super) kernel: String,
     pub(super) operation: Operation,

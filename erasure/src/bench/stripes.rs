@@ -1,5 +1,5 @@
-//! Benchmark stripes, in one contiguous region of huge pages. Shards start at staggered offsets, as
-//! they do in the gateway.
+//! Allocates the benchmark's stripes in one contiguous region of huge pages. Shards start at
+//! staggered offsets, as they do in the gateway.
 
 use std::io;
 

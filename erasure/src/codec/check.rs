@@ -1,4 +1,4 @@
-//! Argument checks that every codec performs before it writes any output.
+//! Argument checks that every Reed-Solomon codec performs before it writes any output.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
@@ -25,8 +25,10 @@ pub(super) fn validate_encode(
     Ok(shard_bytes)
 }
 
-/// Validates the arguments of `reconstruct`. `requested_shards` yields the index and buffer length
-/// of each shard to rebuild. Returns the common shard length.
+/// Validates the arguments of `reconstruct`, and returns the common shard length.
+///
+/// `present_lengths` holds the length of each shard, or `None` if that shard is missing.
+/// `requested_shards` yields the index and buffer length of each shard to rebuild.
 pub(super) fn validate_reconstruct(
     present_lengths: &[Option<usize>; TOTAL_SHARDS],
     requested_shards: impl Iterator<Item = (usize, usize)>,
@@ -68,8 +70,7 @@ pub(super) fn validate_reconstruct(
     Ok(shard_bytes)
 }
 
-/// Like `validate_reconstruct`, but also checks that the shards are small enough to have block
-/// checksums.
+/// Like `validate_reconstruct`, but also checks that each shard's block CRCs fit in a `BlockSums`.
 pub(super) fn validate_reconstruct_verified(
     present_shards: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
     outputs: &[RebuiltShard<'_>],

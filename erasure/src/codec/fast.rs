@@ -1,9 +1,11 @@
-//! The Reed-Solomon codec that is built on this crate's SIMD kernels. It validates arguments,
-//! splits shards into cache-sized blocks, chooses the reconstruction algorithm, and chooses between
-//! regular and non-temporal stores.
+//! The Reed-Solomon codec that is built on this crate's SIMD kernels. A kernel implements the
+//! arithmetic for one instruction set. The codec validates arguments, splits shards into
+//! cache-sized blocks, and chooses the reconstruction algorithm. It also decides whether to use
+//! non-temporal stores, which bypass the CPU cache.
 //!
 //! Invariants: a kernel receives only slices of equal length, and that length is a positive
-//! multiple of `SHARD_ALIGN_BYTES`. Non-temporal stores are fenced before a call returns.
+//! multiple of `SHARD_ALIGN_BYTES`. Before a call returns, it orders its non-temporal stores with a
+//! memory fence.
 
 use std::ops::Range;
 
@@ -15,17 +17,18 @@ use crate::field::PARITY_MATRIX;
 use crate::kernel::{Kernel, private_cache_bytes};
 use crate::plan::ReconstructionPlan;
 
-/// Minimum number of rebuilt shards at which syndrome decoding is faster than a plain matrix
-/// product.
+/// To rebuild at least this many shards, syndrome decoding ([`Kernel::syndrome`]) is faster than
+/// multiplying the source shards by a matrix.
 const SYNDROME_OUTPUTS_MIN: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
-    /// Calls that read and write more bytes than this use non-temporal stores, because their output
-    /// would not stay in the core's private cache anyway. Regular stores read each cache line
-    /// before overwriting it, which would waste a fifth of the memory bandwidth. For smaller calls,
-    /// non-temporal stores are slower than regular ones.
+    /// A call uses non-temporal stores if its input and output together exceed this size. Its
+    /// output would not stay in the core's private cache anyway. Regular stores would then waste a
+    /// fifth of the memory bandwidth, because they read each cache line before overwriting it.
+    ///
+    /// For smaller calls, regular stores are faster.
     non_temporal_threshold_bytes: usize,
 }
 
@@ -205,7 +208,7 @@ impl Codec for KernelCodec {
     }
 }
 
-/// Up to four output shards, in the order requested.
+/// The shards that a reconstruction must rebuild, in the order requested. There are at most four.
 #[derive(Default)]
 struct OutputShards<'a> {
     buffers: [&'a mut [u8]; PARITY_SHARDS],
@@ -229,7 +232,8 @@ impl<'a> OutputShards<'a> {
     }
 }
 
-/// Returns the ranges of a shard's checksum blocks. The last one may be shorter.
+/// Returns the byte range of each CRC block of a shard. The last block may be shorter than the
+/// others.
 fn block_ranges(shard_bytes: usize) -> impl Iterator<Item = Range<usize>> {
     (0..shard_bytes)
         .step_by(CRC_BLOCK_BYTES)

@@ -1,12 +1,12 @@
 //! The [`Codec`] trait for the 10+4 Reed-Solomon code, its errors, and the selection of an
-//! implementation.
+//! implementation. A stripe consists of 10 data shards and 4 parity shards.
 //!
 //! A codec's SIMD kernel is chosen once, when the codec is created. The choice depends on the
 //! processor's feature flags, not on a measurement.
 //!
 //! Invariant: all codecs produce identical output, and validate their arguments before writing any
-//! output. The only error that can occur after output has been written is corrupt input
-//! ([`CodecError::BadShard`]).
+//! output. Only [`CodecError::BadShard`], which reports corrupt input, can occur after output has
+//! been written.
 
 mod check;
 mod fast;
@@ -26,8 +26,8 @@ use crate::plan::ReconstructionPlan;
 
 pub(crate) use crate::codec::fast::KernelCodec;
 
-/// An encoder and decoder for the 10+4 code. Calls run on the calling thread and, except in the
-/// reference implementation, do not allocate.
+/// An encoder and decoder for the 10+4 code. Calls run on the calling thread. They do not allocate,
+/// except in the reference codec, which wraps the `reed-solomon-erasure` crate.
 pub trait Codec: Send + Sync + Debug {
     /// Returns the name that [`codec_by_name`] accepts.
     fn name(&self) -> &'static str;
@@ -38,11 +38,12 @@ pub trait Codec: Send + Sync + Debug {
         false
     }
 
-    /// Computes the 4 `parity` shards from the 10 `data` shards. All must have the same length, a
-    /// positive multiple of `SHARD_ALIGN_BYTES`.
+    /// Computes the 4 `parity` shards from the 10 `data` shards. All shards must have the same
+    /// length, which must be a positive multiple of `SHARD_ALIGN_BYTES`.
     ///
-    /// If `sums` is given, it is overwritten with the block CRCs of all 14 shards, computed while
-    /// the data is in cache. The shards must then be at most `SHARD_BYTES_MAX` long.
+    /// If `sums` is given, it receives the block CRCs of all 14 shards, one CRC per
+    /// `CRC_BLOCK_BYTES`. The CRCs are computed while the data is still in the CPU cache. With
+    /// `sums`, the shards must be at most `SHARD_BYTES_MAX` long.
     fn encode(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -53,20 +54,20 @@ pub trait Codec: Send + Sync + Debug {
     /// Reconstructs missing shards. Each entry of `rebuild` is a shard index and the buffer that
     /// receives that shard. `present` must hold at least 10 of the 14 shards.
     ///
-    /// Missing shards that are not requested are not computed. All slices must have the same
-    /// length, as in [`encode`](Codec::encode).
+    /// Only the shards listed in `rebuild` are computed. All slices must have the same length, as
+    /// in [`encode`](Codec::encode).
     fn reconstruct(
         &self,
         present: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError>;
 
-    /// Like [`reconstruct`](Codec::reconstruct), for shards that may be corrupt. While
-    /// reconstructing, verifies the ten input shards against their checksums and computes the
-    /// checksums of the rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
+    /// Like [`reconstruct`](Codec::reconstruct), but also verifies the ten input shards against
+    /// their block CRCs, and computes the block CRCs of the rebuilt shards. Shards must be at most
+    /// `SHARD_BYTES_MAX` long.
     ///
-    /// After [`CodecError::BadShard`] the output buffers are invalid; retry without the corrupt
-    /// shard.
+    /// After [`CodecError::BadShard`], the contents of the output buffers are invalid. Retry
+    /// without the corrupt shard.
     fn reconstruct_verified(
         &self,
         present: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
@@ -99,8 +100,8 @@ pub trait Codec: Send + Sync + Debug {
         Ok(())
     }
 
-    /// Updates `parity` for a change of data shard `index` from `old` to `new`, without reading the
-    /// other nine data shards. All slices must have the same length, as in
+    /// Updates `parity` after the contents of data shard `index` change from `old` to `new`. The
+    /// other nine data shards are not needed. All slices must have the same length, as in
     /// [`encode`](Codec::encode).
     fn update(
         &self,
@@ -144,8 +145,7 @@ pub fn codec_by_name(name: &str) -> Option<Arc<dyn Codec>> {
     all_codecs().into_iter().find(|codec| codec.name() == name)
 }
 
-/// Returns every codec that this machine can run, fastest first. The reference implementation is
-/// last.
+/// Returns every codec that this machine can run, fastest first. The reference codec is last.
 #[must_use]
 pub fn all_codecs() -> Vec<Arc<dyn Codec>> {
     let mut codecs: Vec<Arc<dyn Codec>> = kernel::all()

@@ -1,9 +1,9 @@
-//! `reed-solomon-erasure` as a [`Codec`]: the reference against which all other codecs are
-//! verified.
+//! The reference codec, a [`Codec`] that wraps the `reed-solomon-erasure` crate. Tests and
+//! benchmarks compare all other codecs with it. It also proves that the data on disk can be read
+//! without this crate's SIMD kernels.
 //!
 //! Reconstruction copies and allocates, because `reed-solomon-erasure` requires owned shard
-//! buffers. This codec is used in tests and benchmarks. It also shows that the data on disk can be
-//! read without this crate's kernels.
+//! buffers.
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};

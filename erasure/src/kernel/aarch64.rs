@@ -1,15 +1,15 @@
 //! The Reed-Solomon kernel for AArch64. It multiplies 16 bytes at a time in GF(2^8), by looking up
-//! each nibble in a table with `tbl`.
+//! each nibble in a table with the NEON instruction `tbl`.
 //!
 //! The `./check` script tests this kernel under emulation. Its speed has not been measured on real
 //! hardware.
 //!
-//! Checksums are computed in a second pass, while the data is still in cache. Computing them in the
-//! encode loop would not help, because that loop could use no wider carry-less multiplication than
-//! the second pass does. LLVM's scheduling model of Neoverse V2 also predicts no gain.
+//! Block CRCs are computed in a second pass after encoding, while the data is still in cache.
+//! Merging the two passes would not help, because both would use carry-less multiplications of the
+//! same width. LLVM's scheduling model of Neoverse V2 also predicts no gain.
 //!
-//! The kernel uses no non-temporal stores, because the architecture's non-temporal pair store is
-//! only a hint and has no intrinsic.
+//! The kernel uses no non-temporal stores. AArch64's non-temporal store instruction (`stnp`) is
+//! only a hint, and has no intrinsic.
 
 use std::arch::aarch64::{
     uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8,
@@ -20,7 +20,7 @@ use crate::kernel::Kernel;
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 
-/// Can only be constructed if the CPU supports NEON.
+/// The NEON kernel. A value of this type proves that the CPU supports NEON.
 #[derive(Debug)]
 struct Neon(());
 
@@ -39,7 +39,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [uint8x16_t; 2] {
         let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
-        // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
+        // SAFETY: the CPU supports the instruction set, and each table is 16 bytes long.
         unsafe {
             [
                 vld1q_u8(low_nibble_table.as_ptr()),

@@ -1,8 +1,8 @@
 //! Detects the size of a core's private (L2) cache, and provides prefetch helpers for the
 //! Reed-Solomon kernels.
 //!
-//! Detection never fails: if the processor or hypervisor reports nothing usable, a default applies.
-//! The defaults also apply under Miri, which has no `cpuid`.
+//! Detection never fails. A default size is used if the processor or hypervisor reports nothing
+//! usable. It is also used under Miri, which has no `cpuid`.
 
 use super::vector::Vector;
 use std::sync::OnceLock;
@@ -19,13 +19,11 @@ pub(crate) fn private_cache_bytes() -> usize {
     *L2_BYTES.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
-/// Whether the kernels should use `prefetch_far_ahead` on this CPU. That function prefetches every
-/// cache line, `FAR_PREFETCH_DISTANCE_BYTES` ahead, but only if the input is expected to come from
-/// main memory.
+/// Whether the kernels should use `prefetch_far_ahead` on this CPU.
 ///
-/// On Intel, this reduces the run time by 10% for input from main memory. Prefetching input that is
-/// already in cache would increase the run time by a third. On Zen 4, far prefetching increases the
-/// run time by up to 50%.
+/// On Intel, that function reduces the run time by 10% if the input comes from main memory. It
+/// would increase the run time by a third for input that is already in cache, so it prefetches only
+/// for large stripes. On Zen 4, it increases the run time by up to 50%.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static IS_INTEL: OnceLock<bool> = OnceLock::new();
     *IS_INTEL.get_or_init(is_intel)
@@ -49,19 +47,20 @@ fn is_intel() -> bool {
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
 fn prefetch(_address: *const u8) {}
 
-/// How far ahead `prefetch_near_ahead` prefetches. It fetches cache lines in pairs.
+/// Distance by which `prefetch_near_ahead` runs ahead of the loads.
 const NEAR_PREFETCH_DISTANCE_BYTES: usize = 256;
-/// How far ahead `prefetch_far_ahead` prefetches. It fetches every cache line individually.
+/// Distance by which `prefetch_far_ahead` runs ahead of the loads.
 const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 
 /// Prefetches the input shards a short distance ahead of `offset`. The encode loop needs this when
-/// it also computes checksums: it then has so many instructions that out-of-order execution does
-/// not issue the loads early enough.
+/// it also computes checksums. Each iteration then has so many instructions that out-of-order
+/// execution does not issue the next loads early enough.
 ///
 /// One prefetch instruction fetches a pair of cache lines. Even-numbered shards are prefetched when
 /// `offset` is at the first line of a pair, and odd-numbered shards when it is at the second line.
-/// These alternatives are slower: more prefetches, all prefetches in one iteration, and prefetches
-/// before the loads.
+///
+/// It is slower to issue more prefetches, to prefetch all shards in the same iteration, or to
+/// prefetch before the loads.
 #[inline(always)]
 pub(super) fn prefetch_near_ahead(shards: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
@@ -74,9 +73,11 @@ pub(super) fn prefetch_near_ahead(shards: &[*const u8; DATA_SHARDS], offset: usi
     }
 }
 
-/// Prefetches one cache line of every input shard, far ahead of `offset`. Does nothing unless the
-/// calling loop uses non-temporal stores (`STREAM`). Those stores are chosen for stripes that
-/// exceed the cache, so only then is the input expected to come from main memory.
+/// Prefetches one cache line of every input shard, far ahead of `offset`.
+///
+/// This helps only if the input comes from main memory, so it does nothing unless `STREAM` is set.
+/// `STREAM` means that the calling loop uses non-temporal stores, which it does only for stripes
+/// that exceed the cache.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     shards: &[*const u8; DATA_SHARDS],

@@ -1,10 +1,13 @@
-//! Cache detection with `cpuid`, and the prefetch instruction, for x86.
+//! x86 helpers for the `cache` module. They query the L2 cache size and the CPU vendor with
+//! `cpuid`, and wrap the prefetch instruction.
 
 use std::arch::x86_64::{__cpuid, __cpuid_count, _MM_HINT_T0, _mm_prefetch};
 
-/// The `cpuid` leaves that describe the caches: Intel's, then AMD's. Both have the same format.
+/// The `cpuid` leaves that describe the caches. Intel uses the first and AMD the second. Both have
+/// the same format.
 const CACHE_PARAMETER_LEAVES: [u32; 2] = [4, 0x8000_001d];
-/// Upper bound on the number of cache descriptors of any processor.
+/// Number of subleaves to query. Each subleaf describes one cache, and no processor has more caches
+/// than this.
 const CACHE_DESCRIPTORS_MAX: u32 = 8;
 
 /// Returns the size of the unified L2 cache, or `None` if no leaf reports it.

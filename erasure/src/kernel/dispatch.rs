@@ -1,21 +1,24 @@
-//! Implements the safe `Kernel` trait on top of the unsafe Reed-Solomon loops in `generic`. Each
-//! method validates its slices, and then selects a compiled instance of a loop. The instance
-//! depends on the instruction set, the number of outputs, and the kind of stores (regular or
-//! non-temporal).
+//! Implements the safe `Kernel` trait on top of the unsafe Reed-Solomon loops in `generic`. A
+//! kernel is the erasure coding arithmetic for one SIMD instruction set.
+//!
+//! Each method validates its slices, and then selects a compiled instance of a loop. The instance
+//! depends on the instruction set, the number of outputs, and whether the stores are non-temporal
+//! (`STREAM`).
 
 use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 
 /// Defines the kernel for an instruction set. Wraps the generic loops in functions that enable the
 /// target features, and adds the checks that make those functions safe to call.
 ///
-/// The calling module must define a vector type `V`, and a type `$kernel` that can only be
-/// constructed if the CPU has the features.
+/// The calling module must define a vector type `V` and the type `$kernel`. It must construct
+/// `$kernel` only if the CPU has the features. A kernel's `self` then proves CPU support, which the
+/// SAFETY comments below rely on.
 ///
-/// The optional arguments after the `;` enable computing checksums in the same pass as the parity.
-/// `$enable_checksums` is the `target_feature` attribute for that code. `$has_checksum_features`
-/// names a boolean field of `$kernel`, which may be true only if the CPU has those features. The
-/// calling module must then also define a [`Checksum`](crate::kernel::vector::Checksum) named
-/// `Folded`.
+/// With the optional arguments after the `;`, the kernel computes checksums in the same pass as the
+/// parity. `$enable_checksums` is the `target_feature` attribute for that code.
+/// `$has_checksum_features` names a boolean field of `$kernel`, which may be true only if the CPU
+/// has those features. The calling module must then also define a
+/// [`Checksum`](crate::kernel::vector::Checksum) named `Folded`.
 macro_rules! kernel {
     ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $has_checksum_features:ident, #[$enable_checksums:meta])?) => {
         mod without_checksums {
@@ -32,8 +35,8 @@ macro_rules! kernel {
                 outputs: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                // SAFETY: the caller upholds the loop's contract, and the target features are
-                // enabled.
+                // SAFETY: the caller meets the requirements of `generic::syndrome`, and the target
+                // features are enabled.
                 unsafe {
                     generic::syndrome::<V, ROWS, COLUMNS, STREAM>(data, stored_parity, syndrome_matrix, outputs, bytes);
                 }
@@ -47,8 +50,8 @@ macro_rules! kernel {
                 bytes: usize,
             ) {
                 let (third_basis_coefficients, rows) = (plan.third_basis_coefficients, &plan.rows);
-                // SAFETY: the caller upholds the loop's contract, and the target features are
-                // enabled.
+                // SAFETY: the caller meets the requirements of `generic::correct`, and the target
+                // features are enabled.
                 unsafe { generic::correct::<V, COLLINEAR, STREAM>(sources, third_basis_coefficients, rows, outputs, bytes) };
             }
 
@@ -60,8 +63,8 @@ macro_rules! kernel {
                 parity: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                // SAFETY: the caller upholds the loop's contract, and the target features are
-                // enabled.
+                // SAFETY: the caller meets the requirements of `generic::update`, and the target
+                // features are enabled.
                 unsafe { generic::update::<V>(old_data, new_data, column, parity, bytes) }
             }
         }
@@ -230,7 +233,8 @@ macro_rules! loops {
             outputs: &[*mut u8; 4],
             range: std::ops::Range<usize>,
         ) -> [u64; 14] {
-            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
+            // SAFETY: the caller meets the requirements of `generic::product`, and the target
+            // features are enabled.
             unsafe { generic::product::<$vector, $checksum, ROWS, STREAM>(sources, rows, outputs, range) }
         }
     };
@@ -245,18 +249,20 @@ macro_rules! encode_loop {
             parity: &[*mut u8; 4],
             range: std::ops::Range<usize>,
         ) -> [u64; 14] {
-            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
+            // SAFETY: the caller meets the requirements of `generic::encode`, and the target
+            // features are enabled.
             unsafe { generic::encode::<$vector, $checksum, STREAM>(data, parity, range) }
         }
     };
 }
 
-/// Calls the const-generic instance of a function that matches two run-time values: `$rows`, the
-/// number of outputs (one to four), and `$stream`, which selects non-temporal stores.
+/// Converts run-time values into const-generic arguments, and calls the matching instance of a
+/// function. `$rows` is the number of outputs, from one to four. `$stream` selects non-temporal
+/// stores.
 ///
-/// The form that takes `$columns` also selects the number of matrix columns that the instance
-/// processes. With two or three rows, that number equals `$rows` if `$columns <= $rows`. In all
-/// other cases it is four.
+/// The second form also takes `$columns`, the number of matrix columns in use. With two or three
+/// rows and no more columns than rows, the instance processes `$rows` columns. Otherwise it
+/// processes all four.
 macro_rules! dispatch_by_row_count {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {
@@ -311,7 +317,8 @@ pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
     shard_bytes
 }
 
-/// Asserts that a checksum block is non-empty, aligned to cache lines, and within the slices.
+/// Asserts that `block_range`, the byte range that one checksum covers, is non-empty, aligned to
+/// cache lines, and within the shards.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn check_block(block_range: &std::ops::Range<usize>, shard_bytes: usize) {
     assert!(

@@ -1,13 +1,15 @@
 //! The inner loops of Reed-Solomon encoding and reconstruction. They are generic over [`Vector`]
-//! and [`Checksum`], and are inlined into one function per instruction set.
+//! and [`Checksum`], and are inlined into one function per SIMD instruction set. All sums and
+//! products are in GF(2^8), where addition is XOR.
 //!
 //! Each iteration loads one vector from each shard in order, which is the best pattern for the
 //! hardware prefetcher.
 //!
-//! Avoid closures here: a closure would be compiled without the target features of the function
+//! Avoid closures here. A closure would be compiled without the target features of the function
 //! that it is inlined into.
 //!
-//! The loops do not fence non-temporal stores; the caller must finish with [`Vector::fence`].
+//! The loops issue no memory fence after non-temporal stores, so the caller must finish with
+//! [`Vector::fence`].
 
 use std::ops::Range;
 
@@ -17,7 +19,8 @@ use crate::kernel::cache::{benefits_from_far_prefetch, prefetch_far_ahead, prefe
 use crate::kernel::vector::{Checksum, Vector, load_all, store_all};
 use crate::plan::CORRECTION_TERM_COUNT;
 
-/// The multiplication constants of [`compute_parity`].
+/// The constants by which [`compute_parity`] multiplies, converted to the form that
+/// [`Vector::multiply`] needs.
 #[derive(Clone, Copy)]
 pub(super) struct ParityConstants<V: Vector> {
     by_2: V::Factor,
@@ -51,15 +54,17 @@ impl<V: Vector> ParityConstants<V> {
     }
 }
 
-/// Computes four parity vectors from one vector of each data shard, in ten multiplications instead
-/// of the forty of a matrix product.
+/// Computes four parity vectors from one vector of each data shard. This takes ten multiplications,
+/// whereas a matrix product would take forty.
 ///
 /// The 14 shards are the values of one polynomial at the points 0 to 13. Those points lie in
 /// {0..15}, which is a subspace over GF(2). The computation can therefore work on pairs of adjacent
 /// shards, as in an additive FFT (Gao and Mateer, "Additive Fast Fourier Transforms over Finite
-/// Fields", 2010). For pair `k`, `a<k>` is the sum of its two shards, and `b<k>` is its second
-/// shard plus `2k · a<k>`. Both are extrapolated from the data pairs (0 to 4) to the parity pairs
-/// (5 and 6).
+/// Fields", 2010).
+///
+/// Pair `k` consists of the shards `2k` and `2k + 1`. The variable `a<k>` is the sum of the two
+/// shards, and `b<k>` is the second shard plus `2k · a<k>`. The `a` and `b` values of the parity
+/// pairs (5 and 6) are extrapolated from those of the data pairs (0 to 4).
 ///
 /// This shortcut works only for this crate's parity matrix. A test checks that it matches the
 /// matrix product for each of the 80 input bits (8 bits in each of 10 shards).
@@ -183,11 +188,12 @@ unsafe fn encode_with_prefetch<
     }
 }
 
-/// Computes `outputs[n] = Σ rows[n][s] · sources[s]` over `range`, for the first `ROWS` rows.
-/// Returns the checksums of the ten sources, followed by those of the outputs.
+/// Multiplies the source shards by the matrix `rows`, within the byte range `range`. Computes
+/// `outputs[n] = Σ rows[n][s] · sources[s]` for `n < ROWS`. Returns the checksums of the ten
+/// sources, followed by those of the outputs.
 ///
 /// # Safety
-/// As for [`encode`], applied to `sources` and the first `ROWS` of `outputs`.
+/// The requirements of [`encode`] apply to `sources` and to the first `ROWS` entries of `outputs`.
 #[inline(always)]
 pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
@@ -242,8 +248,9 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
 /// stored_parity[q])` for `n < ROWS`, summing over `q < COLUMNS`.
 ///
 /// # Safety
-/// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored_parity`, the first `ROWS`
-/// of `outputs`, and the range from 0 to `shard_bytes`. There must be no more rows than columns.
+/// The requirements of [`encode`] apply, with the range `0..shard_bytes`. The inputs are `data` and
+/// the first `COLUMNS` entries of `stored_parity`. The outputs are the first `ROWS` entries of
+/// `outputs`. `ROWS` must not exceed `COLUMNS`.
 #[inline(always)]
 pub(super) unsafe fn syndrome<
     V: Vector,
@@ -296,15 +303,18 @@ pub(super) unsafe fn syndrome<
 }
 
 /// Reconstructs four lost shards that belong to four different shard pairs (0 and 1, 2 and 3, and
-/// so on). Each `outputs[n]` is the surviving shard of its pair, `sources[6 + n]`, plus the
-/// correction `Σ rows[n][t] · terms[t]`. [`PartnerPlan`](crate::plan::PartnerPlan) describes the
-/// terms and the other arguments. The loop loads each source once, and takes 22 multiplications.
+/// so on). The loop loads each source once, and takes 22 multiplications.
+///
+/// `outputs[n]` is a lost shard, and `sources[6 + n]` is the surviving shard of the same pair. The
+/// lost shard equals the surviving shard plus the correction `Σ rows[n][t] · terms[t]`.
+/// [`PartnerPlan`](crate::plan::PartnerPlan) describes the terms and the other arguments.
 ///
 /// In the loop, `a`, `b` and `c` are the second shards of the three intact pairs. `w`, `x`, `y` and
 /// `z` are the surviving shards of the other four pairs.
 ///
 /// # Safety
-/// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `shard_bytes`.
+/// The requirements of [`encode`] apply to `sources` and `outputs`, with the range
+/// `0..shard_bytes`.
 #[inline(always)]
 pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
@@ -369,8 +379,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
 /// new_data)`.
 ///
 /// # Safety
-/// As for [`encode`], applied to `old_data`, `new_data`, `parity` and the range from 0 to `shard_bytes`.
-/// The parity must also be readable.
+/// The requirements of [`encode`] apply to `old_data`, `new_data` and `parity`, with the range
+/// `0..shard_bytes`. The parity must also be readable.
 #[inline(always)]
 pub(super) unsafe fn update<V: Vector>(
     old_data: *const u8,

@@ -1,8 +1,8 @@
-//! SIMD kernels: the erasure coding loops for several vector types, and multi-stream MD5.
+//! SIMD kernels for erasure coding, and for hashing several MD5 streams in parallel. A kernel
+//! implements the arithmetic for one instruction set.
 //!
 //! `unsafe` is allowed here for raw loads and stores, and for instructions that only some
-//! processors have. Each kernel is a value that can only be constructed if the CPU supports its
-//! instructions.
+//! processors have. A kernel can be constructed only if the CPU supports its instructions.
 //!
 //! Invariant: a kernel checks the lengths of all its slices before it converts any of them to a
 //! pointer.
@@ -33,8 +33,10 @@ use crate::plan::PartnerPlan;
 
 pub(crate) use cache::private_cache_bytes;
 
-/// Erasure coding arithmetic for one instruction set. A call panics unless all its slices have the
-/// same length, a multiple of 64, and it has one to four outputs.
+/// Erasure coding arithmetic for one instruction set.
+///
+/// All slices passed to a call must have the same length, and that length must be a multiple of 64
+/// bytes. There must be one to four outputs. Otherwise the call panics.
 ///
 /// With `non_temporal`, stores bypass the cache, provided that the outputs are aligned to the
 /// vector size. Call [`fence`](Kernel::fence) before another thread or a device reads such output.
@@ -100,8 +102,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     );
 
     /// Reconstructs four lost shards that belong to four different shard pairs (0 and 1, 2 and 3,
-    /// and so on). Each lost shard is the surviving shard of its pair plus a correction (see
-    /// [`PartnerPlan`]). Sources and outputs are in the order given by `plan`.
+    /// and so on). Each lost shard equals the surviving shard of its pair plus a correction, which
+    /// [`PartnerPlan`] describes. Sources and outputs are in the order given by `plan`.
     fn correct(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -110,8 +112,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Updates the parity for a changed data shard: `parity[q] += column[q] · (old_data +
-    /// new_data)`. `column` is that shard's column of the parity matrix.
+    /// Updates the parity for a changed data shard: `parity[q] += parity_coefficients[q] ·
+    /// (old_data + new_data)`. The coefficients are that shard's column of the parity matrix.
     fn update(
         &self,
         old_data: &[u8],

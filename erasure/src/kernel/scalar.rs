@@ -1,9 +1,9 @@
 //! The portable Reed-Solomon kernel. It processes eight bytes per 64-bit word, without special
 //! instructions.
 //!
-//! Multiplication by a constant in GF(2^8) uses shift-and-add: the operand is doubled repeatedly,
-//! and added to the product for each set bit of the constant. The encoder's constants are known at
-//! compile time, so the compiler removes the additions for their zero bits.
+//! Multiplication by a constant in GF(2^8) uses shift-and-add. The operand is doubled repeatedly,
+//! and is added to the product for each set bit of the constant. The encoder's constants are known
+//! at compile time, so the compiler removes the additions for their zero bits.
 
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
@@ -34,7 +34,7 @@ fn gf_double(word: u64) -> u64 {
 
 impl Vector for Words {
     const BYTES: usize = 8 * WORDS_PER_VECTOR;
-    /// One mask per bit of the constant: all ones if the bit is set.
+    /// One mask per bit of the constant. A mask is all ones if its bit is set, and zero otherwise.
     type Factor = [u64; 8];
 
     #[inline(always)]
@@ -98,8 +98,8 @@ impl Vector for Words {
 
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
-        // SAFETY: the caller meets the requirements of a non-temporal store, which include those of
-        // `store`.
+        // SAFETY: the caller meets the requirements of `stream`, the non-temporal store. They
+        // include the requirements of `store`.
         unsafe { self.store(destination) };
     }
 

@@ -1,5 +1,5 @@
-//! The traits that the generic Reed-Solomon loops use: a vector of GF(2^8) elements, and a checksum
-//! that is computed in the same pass as the parity.
+//! The two traits over which the inner Reed-Solomon loops are generic. [`Vector`] is a SIMD vector
+//! of GF(2^8) elements. [`Checksum`] is a checksum that is computed in the same pass as the parity.
 //!
 //! All functions are unsafe because they require the CPU to support the implementation's
 //! instruction set. Some also dereference raw pointers.
@@ -10,8 +10,8 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 pub(in crate::kernel) trait Vector: Copy {
     /// The size of a vector in bytes, which must be a divisor of 64.
     const BYTES: usize;
-    /// A constant multiplier, precomputed into the form that `multiply` needs, such as nibble
-    /// tables or a bit matrix.
+    /// A constant multiplier, converted to the form that `multiply` needs. Depending on the
+    /// instruction set, this is for example a pair of lookup tables or a bit matrix.
     type Factor: Copy;
 
     /// Converts `constant` to the form that `multiply` needs.
@@ -35,7 +35,7 @@ pub(in crate::kernel) trait Vector: Copy {
     /// Stores the vector with a non-temporal store, which bypasses the cache.
     ///
     /// # Safety
-    /// As for [`Vector::store`], and `destination` must be aligned to `BYTES`.
+    /// The requirements of [`Vector::store`] apply, and `destination` must be aligned to `BYTES`.
     unsafe fn stream(self, destination: *mut u8);
     /// Orders earlier non-temporal stores before all later stores.
     ///
@@ -44,10 +44,10 @@ pub(in crate::kernel) trait Vector: Copy {
     unsafe fn fence();
 }
 
-/// An algorithm that computes the checksum of one shard. The loop feeds (folds) each vector of the
-/// shard into the checksum while that vector is in a register.
+/// An algorithm that computes the checksum of one shard, one vector at a time. The Reed-Solomon
+/// loop passes each vector to `fold` while that vector is still in a register.
 pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
-    /// The running state.
+    /// The intermediate value of one shard's checksum.
     type State: Copy;
     /// Whether a loop that computes this checksum needs software prefetching. A checksum adds so
     /// many instructions that out-of-order execution does not issue the loads early enough.
@@ -58,7 +58,7 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn new() -> Self;
-    /// Returns the state before any vector has been folded.
+    /// Returns the initial state, for the first call to `fold`.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
@@ -68,7 +68,8 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn fold(self, state: Self::State, input: V) -> Self::State;
-    /// Returns the checksum. At least one vector must have been folded.
+    /// Returns the checksum. `fold` must have been called at least once.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn finish(self, state: Self::State) -> u64;
@@ -121,12 +122,12 @@ pub(super) unsafe fn load_all<V: Vector>(
     }
 }
 
-/// Stores each value at `offset` of the corresponding output. `STREAM` selects non-temporal stores.
+/// Stores each of `values` at `offset` of the corresponding output. `STREAM` selects non-temporal
+/// stores.
 ///
 /// # Safety
-/// The CPU must support the instruction set, and `V::BYTES` bytes at `offset` from each of the
-/// first `ROWS` pointers must be writable. With `STREAM`, those addresses must be aligned to
-/// `V::BYTES`.
+/// The CPU must support the instruction set. Each of the first `ROWS` outputs must have `V::BYTES`
+/// writable bytes at `offset`. With `STREAM`, those addresses must be aligned to `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>(
     values: &[V; ROWS],

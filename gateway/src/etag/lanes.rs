@@ -1,20 +1,23 @@
-//! Threads that compute the MD5 of many streams at once, in SIMD lanes.
+//! Threads that compute the MD5 of many streams at once, in SIMD lanes. A stream is the data of one
+//! object or part.
 //!
-//! Data is submitted in runs. A run is a list of chunks, such as the data of one stripe, and a
-//! stream's runs are numbered from 0. Hashing 16 streams takes hardly longer than hashing one, so
-//! larger batches cost less CPU. A run's hash is not needed until its stripe has been written to
-//! the nodes, so hashing is deferred to build larger batches.
+//! Data is submitted in runs. A run is a list of chunks, such as the data of one stripe. A stream's
+//! runs are numbered from 0. A batch is the set of streams that a thread hashes together, one per
+//! lane.
+//!
+//! Hashing 16 streams takes hardly longer than hashing one, so larger batches cost less CPU. A
+//! run's hash is not needed until its stripe has been written to the storage nodes. Hashing is
+//! therefore deferred, to build larger batches.
 //!
 //! Hashing starts when a caller awaits a run, when enough runs are queued to fill all lanes, or
 //! when every open stream has a queued run. If only one stream is open, it is therefore hashed
-//! without delay. The queued runs are hashed together, and a new batch is formed after every
-//! [`SLICE_BYTES`].
+//! without delay. A thread forms a new batch after every [`SLICE_BYTES`].
 //!
-//! The queue needs no limit of its own: chunks live in the bounded pool of RDMA-registered memory,
+//! The queue needs no limit of its own. Chunks live in the bounded pool of RDMA-registered memory,
 //! and each request holds only a few stripes.
 //!
-//! Invariant: a stream's runs are hashed exactly once, in order of their numbers, and a chunk is
-//! held until its bytes are hashed.
+//! Invariants: a stream's runs are hashed exactly once, in order of their numbers. A chunk is held
+//! until its bytes are hashed.
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -29,8 +32,8 @@ use tokio::sync::oneshot;
 /// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
 const SLICE_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64;
-/// One hashing thread is started per this many CPUs. Few threads are needed: one thread that uses
-/// all SIMD lanes can hash data as fast as several CPUs write stripes.
+/// One hashing thread is started per this many CPUs. With all its SIMD lanes in use, one thread
+/// keeps up with several CPUs that write stripes.
 const CPUS_PER_THREAD: usize = 4;
 const THREADS_MAX: usize = 8;
 
@@ -50,8 +53,11 @@ struct PoolState<P> {
 
 struct StreamTable<P> {
     streams: HashMap<u64, StreamState<P>>,
-    /// Streams whose next run is queued and that no thread is hashing, as `(not_awaited,
-    /// stream_id)`. `false` sorts first, so streams with a waiting caller come first.
+    /// Streams that are ready to be hashed. A stream is ready if its next run is queued and no
+    /// thread is hashing it.
+    ///
+    /// Each entry is `(not_awaited, stream_id)`. `false` sorts first, so streams with a waiting
+    /// caller come first.
     ready_streams: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
     active_count: usize,
@@ -132,8 +138,8 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         Ok(pool)
     }
 
-    /// Opens an empty stream. `with_crc64` also requests the CRC-64/NVME, which costs almost
-    /// nothing extra when the stream is the only one in its batch.
+    /// Opens an empty stream. If `with_crc64` is set, the stream's CRC-64/NVME is computed too.
+    /// That costs almost nothing when the stream is the only one in its batch.
     pub(crate) fn open(&self, with_crc64: bool) -> Stream<P> {
         let mut table = self.pool_state.table.lock();
         let id = table.next_stream_id;
@@ -424,8 +430,8 @@ impl<P: AsRef<[u8]>> PoolState<P> {
     }
 
     /// Advances all streams by the same number of 64-byte MD5 blocks, as many as their current
-    /// chunks allow. A chunk with less than a block left is hashed to its end. Returns the step
-    /// size per stream and the total hashed over all streams, both in bytes.
+    /// chunks allow. A chunk with less than a block left is hashed to its end. Returns `(step size
+    /// per stream, total hashed over all streams)`, both in bytes.
     fn hash_step(
         &self,
         active_streams: &mut [ActiveStream<P>],

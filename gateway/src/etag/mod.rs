@@ -1,5 +1,8 @@
-//! Computes the ETag of an object or part while its stripes are written: either the MD5 that
-//! clients expect, or a digest of the block checksums (a "fast" ETag).
+//! Computes the ETag of an object or part while its stripes are written. There are three kinds:
+//!
+//! - An MD5 ETag is the MD5 of the data, which is what clients expect.
+//! - A fast ETag is a hash of the per-block CRCs that the erasure encoder computes anyway.
+//! - A random ETag reveals nothing about the data. Some encrypted objects get one.
 //!
 //! Except for small objects, the MD5 runs on dedicated threads that hash many requests at once
 //! ([`lanes`]). The threads read each stripe from its send buffer, and the result is not needed
@@ -7,9 +10,9 @@
 //!
 //! For encrypted objects, all digests are computed over the plaintext ([`plain`]).
 //!
-//! Invariant: a fast ETag ends in `-1`, like a multipart ETag, so that clients do not compare it
-//! with an MD5. Some encrypted objects get a random ETag. Such an ETag looks like an MD5, but the
-//! response's encryption headers tell clients that it is not one.
+//! Invariant: clients can tell when an ETag is not an MD5. A fast ETag ends in `-1`, like a
+//! multipart ETag. A random ETag looks like an MD5, but the response's encryption headers tell
+//! clients that it is not one.
 
 mod lanes;
 mod plain;
@@ -142,8 +145,8 @@ impl EtagFactory {
         }
     }
 
-    /// Computes the digests of an object that is entirely in memory. An [`EtagHasher`] would give
-    /// the same result if the object were stored in a stripe of its own.
+    /// Computes the digests of an object that is entirely in memory. The result is the same as if
+    /// the object were encoded as a single stripe and passed to an [`EtagHasher`].
     pub(crate) fn digest_bytes(
         &self,
         bytes: &[u8],
@@ -194,8 +197,8 @@ impl EtagHasher {
         self.submitter()
     }
 
-    /// Adds the plaintext of an encrypted object's next package (unit of encryption). Waits while
-    /// too many packages are queued for hashing.
+    /// Adds the plaintext of the next package of an encrypted object. A package is the unit of
+    /// encryption, like a TLS record. Waits while too many packages are queued for hashing.
     pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
         if self.crc64.is_some() || self.fast_hasher.is_some() {
             let crc = crc64(package.filled());

@@ -1,11 +1,13 @@
 //! Queues the plaintext of encrypted objects for MD5 hashing. Stripes contain only ciphertext, so
-//! the plaintext is kept in separate buffers until it is hashed. A package is one unit of
-//! encryption, and a run is a batch of packages.
+//! the plaintext is kept in separate buffers until it is hashed.
+//!
+//! A package is the unit of encryption. A run is a list of packages that is submitted to the MD5
+//! threads at once. A run is pending from its submission until it is known to be hashed.
 //!
 //! Invariant: memory use is bounded, however slow the clients are. A request holds at most
-//! [`PENDING_RUNS_PER_STREAM`] runs plus the run being filled (1.5 MiB in all). If fewer than eight
-//! requests are active, each may instead hold an equal share of [`PENDING_RUNS_TOTAL`] runs (8
-//! MiB).
+//! [`PENDING_RUNS_PER_STREAM`] pending runs plus the run being filled, or 1.5 MiB in all. If fewer
+//! than eight requests are active, each may instead hold an equal share of [`PENDING_RUNS_TOTAL`]
+//! runs (8 MiB).
 
 use super::{Chunk, HashError, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
@@ -19,8 +21,8 @@ const PACKAGES_PER_RUN: usize = 8;
 /// remaining runs keep the MD5 threads busy while more data is received. Waiting for several runs
 /// at once is cheaper, because each wait costs two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
-/// Budget of pending runs that is split equally among the requests. It raises their limits only
-/// while few objects are being hashed.
+/// Budget of pending runs that is split equally among the active requests. A request's share
+/// exceeds `PENDING_RUNS_PER_STREAM` only while few requests are active.
 const PENDING_RUNS_TOTAL: usize = 16;
 
 /// One object's plaintext packages that await hashing.
@@ -68,8 +70,8 @@ impl PlaintextQueue {
         self.submitted_run_count += 1;
     }
 
-    /// Waits until at most `max_pending_runs` runs are pending. Runs are hashed in order, so awaiting
-    /// the last excess run is enough.
+    /// Waits until at most `max_pending_runs` runs are pending. Runs are hashed in order, so it is
+    /// enough to await the newest of the runs that must finish.
     async fn wait_for_pending(&mut self, max_pending_runs: usize) -> Result<(), HashError> {
         let Some(last_excess_run) = self
             .pending_runs

@@ -5,8 +5,10 @@
 //! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, the
 //! stripe is written to fewer nodes. Full disks may also reduce the tolerance, but not below
 //! [`Tolerance::required_when_full`]. A write that would fall below that minimum is rejected,
-//! because a few node or disk losses could destroy the data. Metadata backups are exempt, because a
-//! backup with low tolerance is better than none.
+//! because a few node or disk losses could destroy the data.
+//!
+//! Stripes that hold metadata backups have no minimum, because a backup with low tolerance is
+//! better than none.
 
 use super::FanoutError;
 use crate::nodes::{HealthView, NodeRegistry, RejectReason};
@@ -108,8 +110,8 @@ impl<'a> UnavailableDisks<'a> {
     /// full.
     ///
     /// A slow disk on a responsive node still counts as available, so it does not lower this
-    /// requirement. A stripe written with a lower tolerance would keep it, because repair cannot
-    /// move a shard back to its assigned disk while that disk is full.
+    /// requirement. Otherwise a brief slowdown could weaken a stripe for a long time, because
+    /// repair cannot move a shard back to its assigned disk while that disk is full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disk_counts = self.count_disks_per_node(|disk| self.is_responsive(disk));
         if disk_counts.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
@@ -137,8 +139,8 @@ impl<'a> UnavailableDisks<'a> {
         }
     }
 
-    /// Counts, per node, the disks that are in service and match `predicate`. Stops after
-    /// `NODES_FOR_ANY_MIN_TOLERANCE` nodes to save time in large clusters, since more nodes do not change
+    /// Counts, per node, the disks that are in service and match `predicate`. To save time in large
+    /// clusters, stops after `NODES_FOR_ANY_MIN_TOLERANCE` nodes. Further nodes would not change
     /// the required tolerance.
     fn count_disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disk_counts: BTreeMap<NodeId, usize> = BTreeMap::new();

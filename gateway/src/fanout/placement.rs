@@ -1,6 +1,10 @@
-//! Prepares the write of a stripe's shards: chooses the stripe's placement group, picks substitutes
-//! for unavailable disks, and reserves a staging slot for every shard in one step. A staging slot
-//! is a receive buffer on a node, and a `Credit` is the right to use one.
+//! Prepares the write of a stripe's shards, in three steps:
+//!
+//! 1. Chooses the stripe's placement group, which assigns a disk to each shard.
+//! 2. Picks substitutes for the disks that are unavailable.
+//! 3. Reserves a staging slot for every shard, all at once.
+//!
+//! A staging slot is a receive buffer on a storage node, and a `Credit` is the right to use one.
 
 use super::FanoutError;
 use super::availability::UnavailableDisks;
@@ -15,10 +19,10 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId, PlacementGroupId, Shape, ShardIndex, StripeId};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum number of placement groups tried in search of a group whose nodes are responsive.
+/// Maximum number of placement groups sampled in search of one whose disks are all available.
 const GROUPS_TRIED_FOR_HEALTH_MAX: u64 = 8;
-/// Maximum number of placement groups tried in search of emptier disks, once a group with 14
-/// responsive nodes has been found.
+/// Maximum number of placement groups sampled in search of emptier disks. Applies only once a group
+/// whose disks are all available has been found.
 const GROUPS_TRIED_FOR_BALANCE_MAX: u64 = 64;
 /// Interval between attempts to find a placement. The attempts stop after `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,8 +39,8 @@ pub(super) struct Reservation {
     /// The number of node and disk losses that the placement was required to survive. Only enforced
     /// while a disk is full.
     pub(super) min_tolerance: Tolerance,
-    /// One staging slot per shard, in shard order. An entry is `None` only if the shard's node has
-    /// fewer staging slots in total than shards to store.
+    /// One staging slot per shard, in shard order. An entry is `None` only if the shard's node must
+    /// store more shards than it has staging slots.
     pub(super) credits: Vec<Option<Credit>>,
 }
 
@@ -74,9 +78,9 @@ pub(super) async fn reserve_placement(
     }
 }
 
-/// A placement group, the disks that it assigns to the shards (`home_disks`), and the disks that
-/// the shards are first written to (`initial_disks`). If the stripe has fewer than 14 shards, the
-/// other entries are unused.
+/// Where a stripe's shards go. `home_disks` are the disks that the placement group assigns to the
+/// shards. `initial_disks` are the disks that the shards are first written to, including any
+/// substitutes. If the stripe has fewer than 14 shards, the remaining array entries are unused.
 pub(super) struct Placement {
     shape: Shape,
     pub(super) group_id: PlacementGroupId,
@@ -85,7 +89,7 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    /// Returns each shard of the stripe's shape, and the disk that it is first written to.
+    /// Returns each of the stripe's shards, and the disk that it is first written to.
     pub(super) fn initial_locations(&self) -> impl Iterator<Item = (ShardIndex, DiskId)> + '_ {
         self.shape
             .shards()
@@ -150,8 +154,8 @@ impl Placement {
         }
     }
 
-    /// Samples a few placement groups, and picks the group with the fewest unavailable disks,
-    /// breaking ties in favour of less full disks. No disk gets more than `max_shards_per_disk` shards.
+    /// Samples a few placement groups, and picks the one with the fewest unavailable disks. Ties go
+    /// to the group with emptier disks. No disk gets more than `max_shards_per_disk` shards.
     fn best_of_sampled_groups(
         map: &ClusterMap,
         shape: Shape,
@@ -200,9 +204,9 @@ impl Placement {
             .each_ref()
             .map(|slot| slot.disk);
         let mut initial_disks = home_disks;
-        // Also move shards off nodes that hold too many. If this stripe has fewer shards than the
-        // cluster's default, use the default's limit: a narrow stripe need not be spread more
-        // evenly than the others.
+        // Also move shards off nodes that hold too many of them. If this stripe has fewer shards
+        // than the cluster's default stripe, apply the per-node limit of the default stripe. A
+        // stripe with fewer shards need not be spread more evenly than the others.
         let overcrowded_shards =
             map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
                 !is_unavailable(disk)
@@ -247,9 +251,11 @@ impl Placement {
         })
     }
 
-    /// Acquires a staging slot for each shard. Shards beyond their node's total number of staging
-    /// slots get none. Gives up and returns `None` if a node disconnects or reduces its number of
-    /// slots, a disk becomes slow, or the deadline passes.
+    /// Acquires a staging slot for each shard. If a node must store more shards than it has slots,
+    /// the extra shards get none.
+    ///
+    /// Returns `None` if a node disconnects, a node reduces its number of slots, a disk becomes
+    /// slow, or the deadline passes.
     async fn acquire_credits(
         &self,
         gateway_state: &GatewayState,

@@ -1,4 +1,8 @@
-//! Chooses substitute disks during a fan-out, for shards whose disk has failed, is slow or is full.
+//! Chooses substitute disks while a stripe's shards are being written (the fan-out). A shard needs
+//! a substitute if its disk has failed, is slow or is full.
+//!
+//! A shard's home disk is the one that its placement group assigns. A stripe's tolerance is the
+//! number of node and disk losses that it survives.
 
 use super::availability::UnavailableDisks;
 use super::{Fanout, FanoutError};
@@ -17,9 +21,9 @@ impl Fanout<'_> {
         .cap_tolerance(self.min_tolerance)
     }
 
-    /// If the shard is in `shards_to_retry_on_home_disk`, removes it from that list and returns its
-    /// home disk (the one that its placement group assigns). That disk also becomes the shard's
-    /// initial disk. Returns `None` if the shard is not in the list, or the disk is unavailable.
+    /// Removes the shard from `shards_to_retry_on_home_disk`, and returns its home disk. Also
+    /// records that disk in `placement.initial_disks`. Returns `None` if the shard is not in the
+    /// list, or if the disk is unavailable.
     pub(super) fn take_home_disk_retry(&mut self, index: ShardIndex) -> Option<DiskId> {
         let position = self
             .shards_to_retry_on_home_disk
@@ -35,9 +39,14 @@ impl Fanout<'_> {
     }
 
     /// Picks a substitute that keeps the stripe as widely spread as possible. In order of
-    /// preference: a responsive disk not yet tried for this shard, any responsive disk, a slow
-    /// disk. Returns `None` if there is no such disk, or if full disks would leave the stripe below
-    /// its minimum failure tolerance.
+    /// preference, that is:
+    ///
+    /// 1. a responsive disk that has not been tried for this shard;
+    /// 2. any responsive disk;
+    /// 3. a slow disk.
+    ///
+    /// Returns `None` if there is no such disk, or if full disks would leave the stripe below its
+    /// minimum tolerance.
     pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<DiskId> {
         let nodes = &self.gateway_state.nodes;
         let slow_or_unavailable_disks = UnavailableDisks::with_health_view(
@@ -101,8 +110,9 @@ impl Fanout<'_> {
             })
     }
 
-    /// Counts the shard's write attempts toward `ATTEMPTS_MAX`. Attempts on full disks do not
-    /// count. They are bounded anyway, because each full disk is tried only once.
+    /// Returns how many of the shard's write attempts count toward `ATTEMPTS_MAX`. Attempts on full
+    /// disks do not count. Their number is bounded anyway, because each full disk is tried only
+    /// once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let reject_reasons = self.gateway_state.nodes.rejecting_disks();
         let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
@@ -112,8 +122,9 @@ impl Fanout<'_> {
             .count()
     }
 
-    /// Returns the disks that hold or may receive the stripe's other shards. Also includes the
-    /// non-full disks on which a write failed, so that the substitute is chosen from other nodes.
+    /// Returns the disks whose nodes a substitute should avoid. These are the disks that hold or
+    /// may receive the stripe's shards, and the disks on which a write failed. A disk that failed
+    /// because it is full is not included.
     fn disks_to_spread_away_from(
         &self,
         index: ShardIndex,
@@ -139,9 +150,9 @@ impl Fanout<'_> {
             .collect()
     }
 
-    /// Returns the disk on which each shard is expected to end up. In order of preference, that is
-    /// the disk of its accepted write, of its standby (a durable write held in reserve), or of its
-    /// latest outstanding attempt.
+    /// Returns the disk on which each shard is expected to end up. That is the disk of the shard's
+    /// accepted write, if there is one. Otherwise it is the disk of its standby copy, which is
+    /// durable but held in reserve. Otherwise it is the disk of its latest outstanding attempt.
     fn expected_disks(&self) -> [Option<DiskId>; TOTAL_SHARDS] {
         let mut shard_disks = [None; TOTAL_SHARDS];
         for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {
@@ -161,8 +172,9 @@ impl Fanout<'_> {
         shard_disks
     }
 
-    /// Checks that the disks that finally hold the shards meet the minimum tolerance. When disks
-    /// are full, hedged writes may have left the stripe on too few nodes or disks.
+    /// Checks that the stripe meets the minimum tolerance on the disks that finally hold its
+    /// shards. When disks are full, writes to substitutes may have left the stripe on too few nodes
+    /// or disks.
     pub(super) fn check_min_tolerance(&self) -> Result<(), FanoutError> {
         if self.gateway_state.nodes.rejecting_disks().is_empty() {
             return Ok(());

@@ -1,6 +1,8 @@
-//! Chooses the holder (disk) from which to fetch each shard. A holder must be listed in the cluster
-//! map, must be connected, and must not have failed to supply the shard during this read. A holder
-//! is "ready" if it also responds promptly.
+//! Chooses the disk from which to fetch each shard during a read of a stripe (a gather).
+//!
+//! A holder is a disk that the cluster map lists for the shard. A holder is usable if its node is
+//! connected, and it has not failed to supply the shard during this read. It is ready if it also
+//! responds promptly and the map does not mark it as lost.
 //!
 //! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read
 //! without those shards, the fetches are retried briefly before the read fails. If a node is
@@ -16,7 +18,8 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, Scaled, ShardIndex};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// How long unavailable shards are retried. Broken connections are re-established within a second.
+/// How long unavailable shards are retried. This is long enough to re-establish a broken
+/// connection, which takes at most a second.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial and maximum backoff between retries.
 const RETRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(320)];
@@ -29,8 +32,8 @@ pub(super) struct FailedHolder {
 }
 
 impl FailedHolder {
-    /// Returns true if the holder does not have the shard intact. Returns false if it was only busy
-    /// or disconnected, and may be retried.
+    /// Returns true if a retry on this holder is pointless, because it does not have the shard
+    /// intact. Returns false if the holder was only busy or disconnected.
     fn is_permanent(&self) -> bool {
         !matches!(
             self.reason,
@@ -48,8 +51,8 @@ pub(super) struct RetryState {
 }
 
 impl Gather {
-    /// Updates each shard's flags: `is_failed` if it has no usable holder, and `is_late` if its
-    /// holder is slow or marked as lost.
+    /// Updates each shard's flags. `is_failed` is set if the shard has no usable holder. `is_late`
+    /// is set if its holder is not ready.
     pub(super) fn refresh_shard_flags(&mut self) {
         for index in self.row.shards() {
             let holder = self.next_holder(index);
@@ -59,8 +62,7 @@ impl Gather {
         }
     }
 
-    /// Returns the next disk to fetch a shard from, and whether that disk is ready (neither slow
-    /// nor marked as lost).
+    /// Returns the next disk to fetch a shard from, and whether that disk is ready.
     pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(DiskId, bool)> {
         if self.excluded_parity_shards.contains(&index) {
             return None;
@@ -83,9 +85,9 @@ impl Gather {
             })
     }
 
-    /// Returns the shard's home disk (the one that the placement group assigns to it), if the
-    /// stripe's metadata row names a substitute disk that turned out not to have the shard. Repair
-    /// may have moved the shard to its home disk since the row was read.
+    /// Returns the shard's home disk, which is the one that its placement group assigns. Does so
+    /// only if the stripe's metadata row names a substitute disk, and that disk turned out not to
+    /// have the shard. Repair may have moved the shard to its home disk since the row was read.
     fn home_disk_fallback(&self, index: ShardIndex) -> Option<DiskId> {
         self.row
             .override_for(index)
@@ -107,8 +109,8 @@ impl Gather {
             .any(|failed_holder| (failed_holder.index, failed_holder.disk) == (index, disk))
     }
 
-    /// Returns whether repair may have moved this shard to its home disk since the stripe's row was
-    /// read, or is about to move it. A missing shard is then no sign of damage.
+    /// Returns whether repair may have moved this shard since the stripe's row was read, or is
+    /// about to move it. If so, a disk that does not find the shard is no sign of damage.
     fn may_have_moved(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
             || self
@@ -117,8 +119,8 @@ impl Gather {
                 .is_some_and(|placement_group| !placement_group.slot(index).sources.is_empty())
     }
 
-    /// Returns whether an unavailable shard may soon be available. That requires a holder that has
-    /// not reported the shard missing or damaged, on a node that the cluster map shows as up.
+    /// Returns whether an unavailable shard may soon be available. It may if one of its holders has
+    /// not reported it missing or damaged, and the cluster map shows that holder's node as up.
     fn may_become_available(&self, index: ShardIndex) -> bool {
         if self.excluded_parity_shards.contains(&index) {
             return false;
@@ -179,9 +181,9 @@ impl Gather {
         true
     }
 
-    /// Makes busy and disconnected holders eligible again, since they may have recovered. Call it
-    /// before a retry, and also while all outstanding fetches are overdue: their connections may be
-    /// dead, so that no response ever arrives.
+    /// Makes busy and disconnected holders eligible again, since they may have recovered. Call this
+    /// before a retry. Also call it while all outstanding fetches are overdue, because their
+    /// connections may be dead and no response may ever arrive.
     pub(super) fn readmit_holders(&mut self) {
         self.health_view = self.gateway_state.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_permanent);
@@ -193,8 +195,9 @@ impl Gather {
         RETRY_BACKOFF_RANGE[1].scaled()
     }
 
-    /// Fetches a newer map after a node reported that a shard has moved since `stale_epoch`. Waits
-    /// no longer than the hedge delay, since the shard can be reconstructed instead.
+    /// Fetches a newer cluster map after a node reported that a shard has moved since
+    /// `stale_epoch`. Waits only as long as for a slow fetch (the hedge delay), since the shard can
+    /// be reconstructed instead.
     pub(super) async fn refresh_map(&mut self, stale_epoch: Epoch) {
         increment(&self.gateway_state.counters.stale_map_rejections);
         if self.map.epoch > stale_epoch {

@@ -1,10 +1,10 @@
-//! Reads short ranges of many stripes together. Sends one request per node, or more if the
-//! protocol's size limits require it. Ranges in the same or in adjacent CRC blocks share a disk
-//! read.
+//! Reads short ranges of many stripes together. Sends one request per storage node, or more if the
+//! protocol's size limits require it. Shards are read in whole CRC blocks, and ranges in the same
+//! or in adjacent blocks share a disk read.
 //!
-//! This is only a fast path: each shard is requested once, from its preferred disk. If a range is
-//! not returned, the caller reads it with a [`Gather`](super::Gather), which also reports damaged
-//! shards.
+//! This is only a fast path. Each shard is requested once, from the first disk that the cluster map
+//! lists for it. If a range is not returned, the caller falls back to the ordinary read path
+//! ([`Gather`](super::Gather)), which also reports damaged shards.
 
 use super::are_blocks_intact;
 use super::plan::needed_ranges;
@@ -24,11 +24,12 @@ use tenfour_types::shard_service::{
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::timeout;
 
-/// Maximum length of a merged range, so that the node still schedules it as a short read.
+/// Maximum length of a fetch that merges adjacent ranges. Up to this length, the node schedules the
+/// fetch in its queue for small reads.
 const MERGED_BYTES_MAX: usize = 256 << 10;
-/// Upper bounds for estimating the size of an encoded response. `CHECKSUM_BYTES_MAX` covers one
-/// block checksum. `FRAMING_BYTES_MAX` covers the remaining fields of one range's result, and also
-/// those of the response itself.
+/// Upper bounds for estimating the size of an encoded response. `CHECKSUM_BYTES_MAX` is the size of
+/// one block checksum. `FRAMING_BYTES_MAX` is the overhead of the other fields. It is counted once
+/// per range, and once for the response itself.
 const CHECKSUM_BYTES_MAX: usize = 10;
 const FRAMING_BYTES_MAX: usize = 16;
 /// Limit on the total wait for responses, in multiples of the hedge delay (the time after which a
@@ -117,10 +118,11 @@ pub(crate) async fn gather_many(
         .collect()
 }
 
-/// Waits for `expected_count` responses, for at most `HEDGE_DELAYS_MAX` hedge delays. Once some have
-/// arrived, gives up as soon as a hedge delay passes without another. While none has arrived, keeps
-/// waiting: the nodes are probably all busy, and falling back to one request per range would add to
-/// their load.
+/// Waits for `expected_count` responses, for at most `HEDGE_DELAYS_MAX` hedge delays.
+///
+/// Once a response has arrived, gives up as soon as a hedge delay passes without another. Until
+/// then it keeps waiting, because the nodes are probably all busy. Falling back to one request per
+/// range would add to their load.
 async fn collect_responses(
     gateway_state: &GatewayState,
     inbox: &Inbox<FetchManyResponse>,
@@ -144,7 +146,7 @@ async fn collect_responses(
 }
 
 /// Returns one fetch per chunk, and the number of chunks of each range. A range is skipped, with a
-/// count of 0, unless all its disks are ready.
+/// count of 0, if any of its disks is slow, disconnected or marked as lost.
 fn plan_fetches<'a>(
     gateway_state: &GatewayState,
     ranges: &'a [(Arc<StripeRow>, Range<usize>)],

@@ -1,5 +1,6 @@
-//! Pure functions that decide which blocks of which shards to fetch. The inputs are the blocks that
-//! are needed, received or in flight, and the shards that are unavailable (failed or late).
+//! Pure functions that decide which blocks of which shards a read of a stripe must fetch. A block
+//! is the part of a shard that one CRC covers. The decision depends on which blocks are needed,
+//! received or in flight, and on which shards have failed or are late.
 
 use std::ops::Range;
 use tenfour_erasure::geometry::{StripeGeometry, align_to_crc_blocks};
@@ -30,8 +31,8 @@ pub(super) struct ShardState {
     /// The shard is overdue, or its disk is known to be slow. The read uses the shard if it
     /// arrives, but waits for it only if too few other shards remain.
     pub(super) is_late: bool,
-    /// This is one of the data shards that a stripe with fewer than ten does not store. It counts
-    /// as all zeros.
+    /// A stripe with fewer than ten data shards does not store the remaining ones. This is such a
+    /// shard, and it counts as all zeros.
     pub(super) is_omitted: bool,
 }
 
@@ -151,8 +152,8 @@ fn covering_range(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 }
 
 /// Plans the next fetches. If all needed shards are available, fetches only the needed blocks.
-/// Otherwise the missing range must be reconstructed, so it is fetched from ten other shards.
-/// Shards that are needed anyway are preferred.
+/// Otherwise the missing range must be reconstructed, and the same range is fetched from ten other
+/// shards. Among those, shards that the read needs anyway are preferred.
 pub(super) fn plan_fetches(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
@@ -468,8 +469,8 @@ mod tests {
             prop_assert!(has_enough_shards(&needed_shard_ranges, &shards));
         }
 
-        /// If up to four shards turn out to be lost during the read, in any order, the read never
-        /// stalls: a fetch is in flight until enough shards have arrived.
+        /// Up to four shards turn out to be lost during the read, in any order. The read must never
+        /// stall, so some fetch must be in flight until enough shards have arrived.
         #[test]
         fn gather_completes_if_any_four_shards_are_lost_midway(
             needed_shard_ranges in any_shard_ranges(),

@@ -1,10 +1,12 @@
 //! Reconstructs missing shards from ten others.
 //!
-//! The result can be wrong even though all ten inputs match their digests: parity that was already
-//! corrupt when stored still matches its digest, and a codec may be faulty. A fully reconstructed
+//! The result can be wrong even though all ten inputs match their digests. A parity shard may have
+//! been corrupt before its digest was computed, or the codec may be faulty. A fully reconstructed
 //! shard is therefore checked against its own digest. On a mismatch, it is reconstructed again from
-//! a different set of ten shards. A part of a shard cannot be checked against the digest, so it is
-//! only as reliable as the inputs and the codec.
+//! a different set of ten shards.
+//!
+//! A part of a shard cannot be checked against the digest, so it is only as reliable as the inputs
+//! and the codec.
 
 use super::{Gather, GatherError, plan};
 use bytes::Bytes;
@@ -98,8 +100,9 @@ impl Gather {
         self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
-    /// Handles a reconstruction that failed verification. Excludes the next parity shard, in index
-    /// order, that was an input, so that another shard is fetched instead.
+    /// Handles a reconstruction that failed verification. Excludes one of the parity shards that
+    /// were used, so that another shard is fetched instead. Successive calls exclude parity shards
+    /// in index order.
     ///
     /// Exclusions accumulate until fewer than ten shards would remain. Then only the newest
     /// exclusion is kept, because that shard may be the only corrupt one.

@@ -1,7 +1,9 @@
-//! **The GET protocol for a batch of objects.** The steps are those of [`super`], but one query per
-//! metadata group looks up all of that group's keys, and one message per node fetches all of that
-//! node's ranges. If an object cannot be looked up or fetched this way, it is left to the ordinary
-//! read path, which retries, hedges and reconstructs.
+//! **The GET protocol for a batch of objects.** The protocol is that of [`super`], with fewer round
+//! trips. Each metadata group gets one query for all of its keys. Each storage node gets one
+//! message for all of its ranges.
+//!
+//! If an object cannot be looked up or fetched this way, it is left to the ordinary read path,
+//! which retries, hedges and reconstructs.
 
 use super::ObjectReader;
 use super::buffer::ReadStep;
@@ -97,8 +99,8 @@ impl Gateway {
             let (response, read_ticket) = match result {
                 Ok(response_and_ticket) => response_and_ticket,
                 Err(error @ MetadataError::Unavailable(_)) => {
-                    // Fail these reads now: looking them up one by one would only wait for the same
-                    // group again.
+                    // Fail these reads now. Looking them up one by one would only wait for the same
+                    // unavailable group again.
                     for read_index in read_indexes {
                         let error = ReadError::Metadata(error.to_string());
                         lookup.objects[read_index] = Some(Err(error));
@@ -130,8 +132,8 @@ impl Gateway {
         Ok(lookup)
     }
 
-    /// Implements [`tenfour_ops::Backend::prefetch`]. Each reader parks its fetched data, which
-    /// lets other requests reclaim that memory.
+    /// Implements [`tenfour_ops::Backend::prefetch`]. Until the client consumes the fetched data,
+    /// other requests may evict it to reclaim its memory.
     pub(crate) async fn prefetch(
         &self,
         bodies: Vec<&mut Box<dyn BodyStream>>,
@@ -207,8 +209,8 @@ impl ObjectReader {
         self.fetch_offset == self.delivered_offset && self.fetch_offset < self.end_offset
     }
 
-    /// If the read is short and lies within one stripe, returns its segment and the single step
-    /// that reads all of it.
+    /// Plans a read that is short and lies within one stripe. Returns the data's location
+    /// (segment), and one step that reads all of it. Returns `None` for any other read.
     fn single_step_read(&self) -> Option<(Segment, ReadStep)> {
         let segment = self.segments.front().filter(|segment| {
             self.end_offset - self.fetch_offset <= BATCHED_READ_BYTES_MAX

@@ -16,7 +16,8 @@ pub(super) struct ReadBuffer {
     pub(super) ready_chunks: VecDeque<Bytes>,
     /// Used instead of `ready_chunks` for encrypted objects.
     pub(super) packages: VecDeque<EncryptedPackages>,
-    /// The reads in progress for the data after the buffered chunks or packages, in object order.
+    /// The reads in progress for the data that follows `ready_chunks` or `packages`, in object
+    /// order.
     pub(super) prefetches: VecDeque<Prefetch>,
 }
 

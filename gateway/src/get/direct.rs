@@ -1,10 +1,12 @@
-//! The data path of a direct read, in which nodes write the data straight into the client's memory.
-//! Divides the read into chunks, finds each chunk's node, and asks that node to deliver (write) the
-//! chunk to the client. See `tenfour_ops::direct`.
+//! The data path of a direct read, in which storage nodes write the data straight into the client's
+//! memory. See `tenfour_ops::direct`.
 //!
-//! A failed delivery is never retried. The front end reads that chunk through the gateway instead.
-//! The ordinary read path then tries other disks, reconstructs the chunk if necessary, and reports
-//! any damage.
+//! The read is divided into chunks. A chunk is the requested part of one shard. The gateway asks
+//! the node that holds a chunk to write it to the client. Such a write is called a delivery.
+//!
+//! A failed delivery is never retried. The API front end reads that chunk through the gateway
+//! instead. The ordinary read path then tries other disks, reconstructs the chunk if necessary, and
+//! reports any damage.
 
 use super::ObjectReader;
 use super::buffer::ReadBuffer;
@@ -35,8 +37,9 @@ use tenfour_types::shard_service::{ShardRef, ToNode};
 use tenfour_types::{Scaled, ShardIndex};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-/// A node may write to a DC (RDMA Dynamically Connected) target only for a limited time. The
-/// gateway waits this much longer, to allow for clock drift and for packets still in the network.
+/// With RDMA's dynamically connected (DC) transport, a node may write to the client only for a
+/// limited time. The gateway waits this much longer, to allow for clock drift and for packets still
+/// in the network.
 const DC_WRITE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The state of a reader whose data is written to the client directly by the nodes.
@@ -48,9 +51,9 @@ pub(super) struct DirectRead {
 }
 
 impl ObjectReader {
-    /// Switches to a direct read if the object is unencrypted, the range is long enough and not
-    /// cached, and a node can deliver at least part of the first stripe. Returns whether it
-    /// switched.
+    /// Tries to switch to a direct read, and returns whether it did. The object must be
+    /// unencrypted. The range must be long enough, and must not be cached. Some node must be able
+    /// to deliver part of the first stripe.
     pub(super) async fn try_start_direct(&mut self, route: ClientRoute) -> bool {
         let gateway_state = self.gateway.shared.clone();
         let is_eligible = gateway_state.direct_reads.is_enabled()
@@ -79,9 +82,11 @@ impl ObjectReader {
         true
     }
 
-    /// Returns whether the cache holds both the first and the last page that the read needs from
-    /// its first stripe. If it holds only the first, such as a file's header, the rest is probably
-    /// not cached. That page is then dropped from the buffer, and the reader is rewound.
+    /// Returns whether the data that the read needs from its first stripe appears to be cached.
+    /// Only the first and the last page of that data are checked.
+    ///
+    /// If only the first page is cached, as a file's header often is, the rest is probably not.
+    /// That page is then dropped from the reader's buffer, and the reader is rewound.
     async fn keep_buffer_if_cached(&mut self) -> bool {
         if self.fetch_offset == self.delivered_offset {
             return false;
@@ -184,8 +189,8 @@ impl ObjectReader {
             sources.push(source);
             offset_in_range += payload_range.len() as u64;
         }
-        // Reconstructing a chunk reads the whole stripe. If several chunks have no node, it is
-        // cheaper for the gateway to read the stripe once, and to send all of it.
+        // Reconstructing a chunk reads the whole stripe. If several chunks cannot be delivered by
+        // their nodes, it is cheaper for the gateway to read the stripe once and send all of it.
         if chunks.iter().filter(|chunk| chunk.node.is_none()).count() > 1 {
             sources.fill_with(|| None);
             chunks.iter_mut().for_each(|chunk| chunk.node = None);
@@ -235,7 +240,8 @@ struct DeliveryRequest<'a> {
 }
 
 impl DeliveryRequest<'_> {
-    /// Returns the request's id. The response arrives in `inbox`, tagged with the chunk's index.
+    /// Sends the request, and returns its id. The response arrives in `inbox`, tagged with the
+    /// chunk's index.
     fn send(&self, inbox: &Arc<Inbox<DeliveryResponse>>) -> Result<u32, NodeError> {
         let delivery = self.delivery;
         let to_message = |request_id| ToNode::Deliver {
@@ -347,8 +353,8 @@ impl BodyStream for FallbackReader {
 }
 
 /// Sends the requests, and returns the indexes and digests of the delivered chunks. Gives up on the
-/// rest once no node has responded for `hedge_delay`. A fixed deadline would not work, because the
-/// nodes would seem late whenever the client's network port is saturated.
+/// remaining chunks once no node has responded for `hedge_delay`. A fixed deadline would not work,
+/// because the nodes would seem late whenever the client's network port is saturated.
 async fn deliver_until_stalled(
     requests: Vec<DeliveryRequest<'_>>,
     hedge_delay: Duration,
@@ -378,11 +384,12 @@ async fn deliver_until_stalled(
     delivered_chunks
 }
 
-/// Delivers a chunk to a DC target in two phases. First the node reads the chunk from disk, and
-/// reports that it is ready. Only if that takes less than `hedge_delay` is the node told to write
-/// to the client. A slow disk therefore cannot cause a late write.
+/// Delivers a chunk over the DC transport, in two phases. First the node reads the chunk from disk,
+/// and reports that it is ready. If that took less than `hedge_delay`, the node is then told to
+/// write to the client. A slow disk therefore cannot cause a write after the gateway has given up.
 ///
-/// If the write fails or gets no response, this waits until none of its packets can still arrive.
+/// If the write fails or gets no response, this function waits until none of the write's packets
+/// can still arrive.
 async fn deliver_in_two_phases(
     request: DeliveryRequest<'_>,
     hedge_delay: Duration,

@@ -1,6 +1,6 @@
-//! Decrypts ciphertext fetched from the storage nodes into per-client buffers, a few packages at a
-//! time as the client consumes the plaintext. A package is a separately encrypted and authenticated
-//! chunk.
+//! Decrypts object data fetched from the storage nodes, a few packages at a time as the client
+//! consumes the plaintext. A package is the unit of encryption and authentication, like a TLS
+//! record. An extent is the part of an object that is stored in one stripe.
 //!
 //! Invariant: only bytes from successfully authenticated packages are returned.
 
@@ -15,8 +15,9 @@ use tenfour_encryption::{
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// Truncates `requested_range`, a plaintext range within an extent, to `max_bytes`, and then rounds
-/// its end up to a package boundary. Returns that range and the packages that cover it.
+/// Truncates the plaintext range to `max_bytes`, then rounds its end up to a package boundary. The
+/// result never extends past the original range. Returns the new range and the packages that cover
+/// it. Offsets are relative to the start of `extent`.
 pub(super) fn limit_to_packages(
     requested_range: Range<usize>,
     max_bytes: usize,
@@ -77,7 +78,7 @@ impl EncryptedPackages {
         }
     }
 
-    /// Returns an upper bound on the pool memory that the packages hold, in bytes.
+    /// Returns the size of the ciphertext that has not been decrypted yet, in bytes.
     pub(super) fn buffered_bytes(&self) -> usize {
         self.ciphertext_chunks.iter().map(Bytes::len).sum()
     }
@@ -86,7 +87,8 @@ impl EncryptedPackages {
         self.remaining_plaintext_bytes == 0
     }
 
-    /// Decrypts up to `max_packages` packages, and returns their requested bytes.
+    /// Decrypts up to `max_packages` packages, and returns the part of their plaintext that is in
+    /// the requested range.
     pub(super) fn decrypt(
         &mut self,
         key_state: &KeyState,
@@ -136,8 +138,8 @@ impl EncryptedPackages {
         }
         self.remaining_plaintext_bytes -= requested_range.len();
         self.skip_bytes = 0;
-        // Copy a small result, so that a slow client does not keep the whole plaintext buffer
-        // allocated.
+        // If less than half of the plaintext is needed, copy it out, so that a slow client does not
+        // keep the whole buffer allocated.
         let is_small = requested_range.len() < plaintext.len() / 2;
         Ok(if is_small {
             Bytes::copy_from_slice(plaintext.get(requested_range).unwrap_or_default())
@@ -147,7 +149,7 @@ impl EncryptedPackages {
     }
 
     /// Removes the next package and returns it as one contiguous buffer, even if it spans several
-    /// shards.
+    /// of `ciphertext_chunks`.
     fn take_package(&mut self) -> Bytes {
         if let Some(first_chunk) = self
             .ciphertext_chunks
@@ -190,8 +192,8 @@ mod tests {
         counter: 3,
     };
 
-    /// Reads a range in steps, as `ObjectReader` does, with the stripe's data arriving in chunks of
-    /// any length.
+    /// Reads `range` in steps of about `max_bytes`, as `ObjectReader` does. The ciphertext arrives
+    /// in chunks of `chunk_bytes`, and is decrypted `max_packages` at a time.
     fn read_in_steps(
         key: &DataKey,
         ciphertext: &[u8],

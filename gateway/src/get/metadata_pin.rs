@@ -1,6 +1,8 @@
 //! Protects an overwritten or deleted object version from garbage collection, with a pin stored in
-//! its metadata group. Ordinary reads use a read ticket instead, which also delays the collection
-//! of unrelated data. A pin affects only its version, but costs two commits.
+//! its metadata group.
+//!
+//! Ordinary reads are protected by a read ticket instead. A ticket needs no commit, but it also
+//! delays the collection of unrelated data. A pin affects only its version, but costs two commits.
 
 use super::version::ObjectVersion;
 use crate::gateway::Gateway;
@@ -63,7 +65,8 @@ async fn commit_with_retry(
     let command_ticket = lease.allocate_command();
     let envelope = Envelope {
         id: command_ticket.id(),
-        // Pins need no authorization. The highest configuration version is never rejected as stale.
+        // Pins need no authorization. Claim the highest configuration version, so that the command
+        // is never rejected for a stale authorization.
         config: ConfigVersion(u64::MAX),
         command,
     };

@@ -1,14 +1,14 @@
-//! Pins the object version being read, without blocking garbage collection of other data that is
-//! deleted during the read.
+//! Keeps the object version being read from being garbage collected (pins it). Other data that is
+//! deleted during the read can still be collected.
 //!
-//! A read ticket protects all data that its metadata group replaces or deletes after the ticket was
-//! taken. A client may read for hours, so one ticket could keep a lot of garbage from being
-//! collected. The ticket is therefore periodically exchanged for a new one (renewed), which is safe
-//! as long as the version is still current.
+//! Each metadata lookup returns a read ticket. A ticket protects all data that its metadata group
+//! replaces or deletes after the ticket was taken. A client may read for hours, so one ticket could
+//! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
+//! new one (renewed), which is safe as long as the version is still current.
 //!
-//! Once the version is replaced, a GET keeps its last ticket for a limited time. An object handle,
-//! which keeps a version open for many reads, instead exchanges the ticket for a [`MetadataPin`]
-//! that protects only that version.
+//! Once the version is replaced, a GET keeps its last ticket for a limited time. An object handle
+//! keeps a version open for many reads. It exchanges its last ticket for a [`MetadataPin`], which
+//! protects only that version.
 //!
 //! A new ticket protects only the data's current location, but background jobs can move the data of
 //! a current version to other stripes. Each renewal therefore starts a new *generation*. In each
@@ -85,8 +85,8 @@ impl VersionPin {
         }
     }
 
-    /// Creates a pin for another reader that reads part of the same range. Renewal must have
-    /// started.
+    /// Creates a pin for another reader of part of the same range. The new pin shares this one's
+    /// `renewal`, which must already have started.
     pub(super) fn share(&self) -> Self {
         Self {
             initial_ticket: None,
@@ -97,7 +97,7 @@ impl VersionPin {
     }
 
     /// Starts renewing the ticket if more data remains to be read, and otherwise releases the
-    /// ticket. Called when data is delivered, because from that point a slow client can prolong the
+    /// ticket. Call this when data is delivered, because from then on a slow client can prolong the
     /// read.
     pub(super) fn renew_or_release(
         &mut self,
@@ -145,9 +145,9 @@ impl VersionPin {
         std::mem::replace(&mut self.seen_generation, generation) != generation
     }
 
-    /// Whether a failed fetch at `offset` should be retried after a new lookup, because the data
-    /// may have moved. True only if the ticket was renewed during the read, and never twice in a
-    /// row for the same offset.
+    /// Whether a failed fetch at `offset` should be retried after a new lookup of the segments.
+    /// That is worthwhile only if the ticket was renewed during the read, because the data may then
+    /// have moved. Records the retry, so that the same offset is not retried twice in a row.
     pub(super) fn should_retry_fetch(&mut self, offset: u64) -> bool {
         self.generation() != self.initial_generation
             && self.last_retried_fetch_offset.replace(offset) != Some(offset)
@@ -179,8 +179,9 @@ impl VersionPin {
         })
     }
 
-    /// Caches segments for a handle, unless the ticket was renewed during their lookup. The lookup
-    /// started in `lookup_generation`.
+    /// Caches segments for a handle. `lookup_generation` is the generation in which their lookup
+    /// started. If the ticket has been renewed since then, the segments may be stale and are not
+    /// cached.
     pub(super) fn cache_segments<'a>(
         &self,
         lookup_generation: u64,
@@ -261,8 +262,8 @@ async fn renew_while_current(
     drop(ticket);
 }
 
-/// Takes a new ticket, and returns it with the first page of the segments in `range`. Returns
-/// `None` if the version has already been replaced or deleted.
+/// Takes a new ticket, and returns it with the first few segments in `range`. Returns `None` if the
+/// version has already been replaced or deleted.
 async fn renew_ticket(
     gateway: &Gateway,
     object: &ObjectVersion,
@@ -284,8 +285,8 @@ async fn renew_ticket(
     })
 }
 
-/// Looks up the first page of a pinned version's segments. Returns an empty list on failure, in
-/// which case each reader does its own lookup.
+/// Looks up as many of a pinned version's first segments as one query returns. Returns an empty
+/// list on failure, in which case each reader does its own lookup.
 async fn look_up_first_segments(gateway: &Gateway, object: &ObjectVersion) -> Vec<Segment> {
     let query = object.segments_query((0, u64::MAX));
     let result = gateway.metadata().query(object.group_id, query).await;

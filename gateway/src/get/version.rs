@@ -47,8 +47,8 @@ impl ObjectVersion {
         IndexQuery::Version {
             bucket,
             key,
-            // For an unversioned bucket, ask for the null version: that is what the object becomes
-            // if versioning is enabled during the read.
+            // For an unversioned bucket, ask for the null version. The object becomes the null
+            // version if versioning is enabled during the read.
             version: Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id)),
             range,
             part: None,

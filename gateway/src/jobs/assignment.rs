@@ -1,5 +1,6 @@
 //! Assigns each metadata group to one live gateway, for background work that must be done once per
-//! group. A gateway is identified by the id of the lease that it holds from the metadata service.
+//! group. Every running gateway holds a lease from the metadata service, and is identified here by
+//! that lease's id.
 
 use crate::gateway::Gateway;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use tenfour_types::{LeaseId, MetaGroupId, Scaled};
 /// ten seconds.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Suffix of the name of a gateway that is embedded in a CLI command. Such a gateway runs no
-/// background jobs, so none are assigned to it.
+/// Name suffix that marks a gateway embedded in a CLI command. Such a gateway runs no background
+/// jobs, so no groups are assigned to it.
 pub const COMMAND_GATEWAY_SUFFIX: &str = "/command";
 
 impl Gateway {

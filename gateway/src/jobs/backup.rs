@@ -1,11 +1,13 @@
-//! Metadata backups. A consistent snapshot of all metadata groups is read in chunks, and each chunk
-//! is stored as a regular stripe. Most backups are incremental, and hold only the changes since an
-//! earlier backup; `series.rs` decides when that is possible.
+//! Metadata backups. A backup holds one snapshot of each metadata group, and the snapshots are
+//! consistent with each other. They are read in chunks, and each chunk is stored as a regular
+//! stripe. Most backups are incremental, and hold only the changes since an earlier backup.
+//! `series.rs` decides when that is possible.
 //!
-//! A crash before the catalogue (the list of a backup's snapshots) is written leaves a backup that
-//! cannot be restored. That backup's shards are removed once a later backup completes. Memory use
-//! is one chunk and one stripe, regardless of the size of the metadata. This module does not
-//! interpret the snapshots' content.
+//! A backup's catalogue lists its snapshots, and is written last. A crash before then leaves a
+//! backup that cannot be restored. Its shards are removed once a later backup completes.
+//!
+//! Memory use is one chunk and one stripe, regardless of the size of the metadata. This module does
+//! not interpret the snapshots' content.
 
 mod full;
 mod hold;
@@ -75,7 +77,7 @@ impl Gateway {
         if let Some(backup) = self.back_up_incremental(&series).await? {
             return Ok(backup);
         }
-        // Read the state again, because the incremental attempt may have used up a backup number.
+        // Read the status again, because the incremental attempt may have used up a backup number.
         let series = SeriesStatus::read(self, Duration::MAX).await?;
         self.back_up_full(&series, None, &AtomicU64::default())
             .await
@@ -91,8 +93,9 @@ impl Gateway {
         }
     }
 
-    /// Allocates a unique backup number. Fails if a backup newer than the command's
-    /// `last_known_number` has been started. A crash leaves the allocated number unused.
+    /// Allocates a unique backup number by committing `command`, which is `StartBackup` or
+    /// `StartFullBackup`. Fails if a backup newer than the command's `last_known_number` has been
+    /// started. A crash leaves the allocated number unused.
     async fn allocate_backup_number(&self, command: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster_command(command).await?? {
             ClusterSuccess::BackupNumber(number) => Ok(number),
@@ -104,8 +107,8 @@ impl Gateway {
     }
 
     /// Takes an incremental backup of the changes since the newest backup. Returns `None` if a full
-    /// backup is needed instead: the newest backup cannot serve as a base, or every metadata
-    /// replica has trimmed those changes from its change log.
+    /// backup is needed instead. That happens if the newest backup cannot serve as a base, or if no
+    /// metadata replica still has those changes in its change log.
     async fn back_up_incremental(
         &self,
         series: &SeriesStatus,
@@ -141,8 +144,8 @@ impl Gateway {
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, at no more than `max_bytes_per_second` if that is set. Stores the backup's number
-    /// in `started_number` as soon as it is allocated.
+    /// Takes a full backup, at no more than `max_bytes_per_second` if that is set. Stores the
+    /// backup's number in `started_number` as soon as it is allocated.
     async fn back_up_full(
         &self,
         series: &SeriesStatus,
@@ -206,9 +209,11 @@ impl Gateway {
         .await
     }
 
-    /// Stores a backup whose number has just been allocated. The caller has acquired the backup
-    /// hold (see `hold.rs`), so object data that is overwritten from now on is retained. If this
-    /// gateway crashes, that data is kept until a later backup completes.
+    /// Stores a backup whose number has just been allocated.
+    ///
+    /// The caller must have acquired the backup hold (see `hold.rs`), which keeps overwritten
+    /// object data from being garbage collected. If this gateway crashes, that data is kept until a
+    /// later backup completes.
     async fn store_backup(
         &self,
         pending_backup: PendingBackup,
@@ -290,8 +295,9 @@ impl Gateway {
         writer
             .write_chunk(chunk_stripe_id(number, 0), catalogue_bytes)
             .await?;
-        // 2. Record the backup in metadata group 0. The backup is already restorable, so a crash
-        //    here leaves a valid backup that `tenfour status` does not show.
+        // 2. Record the backup in metadata group 0, which holds the cluster-wide state. The backup
+        //    is already restorable, so a crash here leaves a valid backup that `tenfour status`
+        //    does not show.
         self.metadata().cluster_command(finish_command).await??;
         tracing::info!(
             number,
@@ -306,8 +312,8 @@ impl Gateway {
 /// A backup that has been started.
 struct PendingBackup {
     number: u64,
-    /// Id of the backup series (a chain of full and incremental backups). Always 0 below cluster
-    /// feature level 3.
+    /// Id of the backup series, which is a chain of full and incremental backups. Always 0 if the
+    /// cluster's feature level is below 3, because incremental backups are not supported then.
     series_id: u128,
     /// For an incremental backup, the number of the backup that it builds on; otherwise 0.
     base_number: u64,
@@ -318,7 +324,8 @@ struct PendingBackup {
     retention: Duration,
 }
 
-/// Returns the Raft log index up to which a backup covers each metadata group other than group 0.
+/// Returns the Raft log index up to which a backup covers each metadata group. Group 0 is left out,
+/// because it holds no objects.
 fn backup_log_indexes(backup: &BackupInfo) -> GroupLogIndexes {
     backup
         .applied_indexes

@@ -59,8 +59,8 @@ pub struct EncryptionProgress {
 
 impl Gateway {
     /// Encrypts a bucket's plaintext versions with the bucket's default encryption, or with SSE-S3
-    /// if no default is set. `on_progress` is called after each version, with the error if that
-    /// version failed.
+    /// if no default is set. `on_progress` is called after each version. Its last argument is the
+    /// error, if that version failed.
     pub async fn encrypt_bucket(
         &self,
         access_request: &AccessRequest,
@@ -172,8 +172,8 @@ impl Gateway {
         } else {
             VersionRef::Id(version_id)
         };
-        // Look the version up again: the null version may have been overwritten since it was
-        // listed, with either encrypted or plaintext data.
+        // Look the version up again. If it is the null version, it may have been overwritten since
+        // it was listed, and the new data may already be encrypted.
         let object_metadata = self
             .get_version(access_request, &key, Some(version), ReadRange::Head)
             .await?;
@@ -182,15 +182,15 @@ impl Gateway {
             return Ok(false);
         }
         // The commit carries the metadata rows of all new stripes, and must fit into one Raft
-        // entry.
+        // entry. That limits the object's size.
         if object_metadata.manifest.size > PUT_BYTES_MAX {
             return Err(OpError::Invalid(
                 "objects of more than 5 GiB cannot be encrypted in place".to_owned(),
             ));
         }
 
-        // Size and checksums of each part. Parts are written separately, because an extent (a byte
-        // range in a stripe) cannot span two parts.
+        // Size and checksums of each part. Each part is written separately, because the metadata
+        // records the data's locations per part.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
         let (mut part_number_marker, mut has_more) = (0, object_metadata.part_count.is_some());
         if !has_more {

@@ -1,5 +1,5 @@
-//! Runs bucket imports. Each import has a background job that copies objects from a source store,
-//! and that job runs on one live gateway.
+//! Runs bucket imports. An import copies a bucket's objects from another S3 store (the source). Its
+//! copy job runs in the background on one live gateway.
 
 use crate::gateway::Gateway;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,11 +66,14 @@ impl Gateway {
         }
     }
 
-    /// Removes the import tombstones (markers of keys deleted during an import) of deleted buckets.
-    /// `buckets_with_tombstones` holds the buckets that had tombstones at the last call, and is updated.
+    /// Removes the import tombstones of deleted buckets. An import tombstone marks a key that was
+    /// deleted during an import, so that the key is not imported again.
     ///
-    /// Errors are only logged: bucket ids are not reused, so leftover tombstones only take up
-    /// space.
+    /// `buckets_with_tombstones` holds the buckets that had tombstones at the last call. This call
+    /// updates it.
+    ///
+    /// Errors are only logged. Bucket ids are not reused, so leftover tombstones do no harm beyond
+    /// taking up space.
     fn clear_tombstones_of_deleted_buckets(
         &self,
         buckets_with_tombstones: &mut BTreeSet<BucketId>,
@@ -107,10 +110,11 @@ impl Gateway {
         }
     }
 
-    /// Waits until this gateway gains the import or, if `should_be_assigned` is false, loses it.
+    /// Waits until the bucket's import is assigned to this gateway. If `should_be_assigned` is
+    /// false, waits until it no longer is.
     ///
-    /// The bucket's id selects a metadata group. The gateway that is assigned that group's
-    /// background work also runs the import. This spreads imports over the gateways.
+    /// The bucket's id selects a metadata group. The gateway that does that group's background work
+    /// also runs the import. This spreads imports over the gateways.
     async fn wait_for_assignment(&self, bucket_id: BucketId, should_be_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();

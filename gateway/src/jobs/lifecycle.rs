@@ -1,13 +1,13 @@
-//! Lifecycle expiration. Each gateway scans its share of the metadata groups in the background, at
-//! a throttled rate.
+//! Lifecycle expiration. Each metadata group is assigned to one gateway, which scans it in the
+//! background at a throttled rate.
 //!
 //! Each group is scanned once a day. The scan starts at midnight, since objects expire only at
 //! midnight. The group stores the scan's progress, so another gateway can resume the scan. If two
-//! gateways scan the same group, they waste reads but do no harm: a version is removed only if it
+//! gateways scan the same group, they waste reads but do no harm. A version is removed only if it
 //! has not changed since it was scanned.
 //!
-//! Expiry uses cluster time, which the metadata service keeps, and never a gateway's clock. While
-//! cluster time is unknown, nothing expires.
+//! Expiry never depends on a gateway's clock. It uses cluster time, which the metadata service
+//! keeps. While cluster time is unknown, nothing expires.
 
 mod removal;
 mod round;
@@ -29,14 +29,14 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Number of times per lifecycle day (24 hours, except in tests) to check whether a scan is due.
-/// `POLL_INTERVAL_RANGE` bounds the resulting interval.
+/// How many times a day to check whether a scan is due. The resulting interval is clamped to
+/// `POLL_INTERVAL_RANGE`. A day lasts 24 hours, except in tests.
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(60));
-/// Any gateway may take over a scan that has made no progress for the takeover timeout. That
-/// timeout is the day length divided by this number, clamped to `TAKEOVER_TIMEOUT_RANGE`. Takeover
-/// is needed because the assigned gateway may not run lifecycle scans at all.
+/// The takeover timeout is the day length divided by this number, clamped to
+/// `TAKEOVER_TIMEOUT_RANGE`. Any gateway may take over a scan that has made no progress for that
+/// long. This is needed because the assigned gateway may not run lifecycle scans at all.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
 const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_secs(2), Duration::from_secs(900));
@@ -188,8 +188,8 @@ impl LifecycleScanner {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT_NAME);
         buckets.range(min_bucket_id..).find_map(|(bucket_id, ())| {
-            // Skip a bucket that is being imported: its version history is incomplete, so rules
-            // could expire the wrong versions.
+            // Skip a bucket that is being imported from another store. Its version history is
+            // incomplete, so rules could expire the wrong versions.
             let settings = config
                 .settings
                 .get(bucket_id)
@@ -240,7 +240,8 @@ impl LifecycleScanner {
 struct StallDetector(Option<(LifecycleScanProgress, Instant)>);
 
 impl StallDetector {
-    /// Returns whether the scan's progress has been unchanged for `timeout`.
+    /// Records the scan's current `progress`, and returns whether it has been unchanged for
+    /// `timeout`.
     fn is_stalled(
         &mut self,
         progress: &LifecycleScanProgress,

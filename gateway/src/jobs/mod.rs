@@ -1,5 +1,13 @@
-//! Background jobs: lifecycle expiration, repacking (compaction of small-object packs), restriping,
-//! metadata backups, event delivery, replication, imports, and encryption in place.
+//! The gateway's background jobs:
+//!
+//! - `backup` backs up the metadata.
+//! - `delivery` sends bucket event notifications.
+//! - `encrypt` encrypts existing objects in place.
+//! - `import` copies buckets from other S3 stores.
+//! - `lifecycle` expires objects and uploads.
+//! - `repack` combines small objects into full stripes.
+//! - `replication` replicates buckets to other S3 stores.
+//! - `restripe` rewrites objects in the cluster's current erasure-coding layout.
 //!
 //! The `assignment` module gives each metadata group's work to one live gateway.
 

@@ -1,15 +1,16 @@
-//! Repacks small objects into full stripes. There are two kinds of candidates: objects that were
-//! written in a stripe of their own and are therefore spread over many nodes, and objects that keep
-//! a mostly deleted stripe from being freed.
+//! Repacks small objects into full stripes. There are two kinds of candidates:
+//!
+//! - An object that was written in a stripe of its own, and is therefore spread over many nodes.
+//! - An object that keeps a mostly deleted stripe from being freed.
 //!
 //! Once a day, the gateway assigned to a metadata group slowly scans the group for candidates.
-//! Candidates of similar size are batched until a batch fills a stripe; leftover candidates wait
+//! Candidates of similar size are batched until a batch fills a stripe. Leftover candidates wait
 //! for the next day's scan. Repacking is skipped while the disks are nearly full, because it uses
 //! new space before it frees the old.
 //!
-//! Clients are unaffected: an object's metadata is switched to the new location only if the object
-//! has not moved since it was read, and the old location stays readable for reads in progress. It
-//! is safe for two gateways to repack the same group.
+//! Clients are unaffected. An object's metadata is switched to the new location only if the object
+//! has not moved since it was read. The old location stays readable for reads in progress. It is
+//! safe for two gateways to repack the same group.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -47,9 +48,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking runs only while more than 1/N of the total capacity is free.
-/// `node/src/repair/spread.rs` applies the same threshold to each disk: a disk with less free space
-/// accepts no shards that could be placed elsewhere.
+/// Repacking runs only while the free space exceeds the total capacity divided by this number.
+/// Repair applies the same threshold to each disk (`node/src/repair/spread.rs`).
 const MIN_FREE_DIVISOR: u64 = 16;
 
 /// Handle to the background repacking task, which stops when this is dropped.
@@ -121,9 +121,9 @@ impl Gateway {
     /// Whether this gateway may move the metadata group's objects to other stripes. The group must
     /// be assigned to this gateway.
     ///
-    /// Moving is not allowed if a metadata backup exists but automatic backups are disabled. That
-    /// backup may never be superseded, and it would point to freed locations even for objects that
-    /// no client has changed.
+    /// Moving is not allowed if a metadata backup exists but automatic backups are disabled. No
+    /// newer backup may ever be taken. The existing one would then point to freed locations, even
+    /// for objects that no client has changed.
     pub(super) async fn may_move_objects(
         &self,
         group: MetaGroupId,
@@ -180,8 +180,8 @@ impl Gateway {
                 after: next_page_marker,
             } = page;
             for candidate in candidates {
-                // Batch objects of similar size (the same power of two), so that no object is too
-                // large for the batch's stripe.
+                // Batch objects whose sizes round up to the same power of two, so that no object is
+                // too large for the batch's stripe.
                 let batch = batches_by_size_class
                     .entry(candidate.extent.bytes.next_power_of_two())
                     .or_default();
@@ -212,7 +212,7 @@ impl Gateway {
     }
 
     /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects
-    /// are skipped; if the rest no longer fill a stripe, they stay in `batch`.
+    /// are skipped. If the remaining objects no longer fill a stripe, they stay in `batch`.
     async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<RepackCandidate>) -> usize {
         let reads = std::mem::take(batch)
             .into_iter()

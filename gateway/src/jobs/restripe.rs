@@ -1,13 +1,15 @@
-//! Restriping rewrites objects whose stripes are wider (have more data shards) than the cluster's
-//! current stripe shape (erasure-coding layout). Such stripes do not tolerate the configured number
-//! of node failures. They occur after an upgrade, after the cluster has shrunk, or after the
-//! configured tolerance was raised.
+//! Restriping rewrites objects whose stripes are wider than the cluster's current shape. A stripe's
+//! shape is its erasure-coding layout, and a wider shape has more data shards. Stripes that are too
+//! wide do not survive the configured number of node failures. They occur after an upgrade, after
+//! the cluster has shrunk, or after that number was raised.
 //!
-//! The gateway assigned to a metadata group scans the group's object versions. It copies each
-//! object, or each part, into new stripes. One metadata command then points the version at the new
-//! stripes. Clients see no change. An interrupted copy leaves only garbage, and it is safe for two
-//! gateways to restripe the same group. SSE-C objects are not restriped: ciphertext is bound to its
-//! stripe, and the gateway lacks the key to re-encrypt it.
+//! The gateway assigned to a metadata group scans the group's object versions (a pass). It copies
+//! each object, or each part, into new stripes. One metadata command then points the version at the
+//! new stripes. Clients see no change. An interrupted copy leaves only garbage, and it is safe for
+//! two gateways to restripe the same group.
+//!
+//! SSE-C objects are not restriped. Ciphertext is bound to its stripe, and the gateway lacks the
+//! key to re-encrypt it.
 
 use super::assignment::unexpected_response;
 use super::repack::InternalAccess;
@@ -40,20 +42,20 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The next pass over a metadata group normally starts after a day. If a pass restriped a version
-/// or failed to, that delay is divided by this number. The next pass retries the failures, and
-/// covers uploads that were in progress.
+/// The next pass over a metadata group normally starts after a day. If a pass restriped any
+/// version, or failed on any, that delay is divided by this number. The next pass then retries the
+/// failures, and covers uploads that were in progress.
 const RETRY_DAY_DIVISOR: u32 = 24;
-/// A metadata group keeps a count of its stripes for each shape. One `CountShapes` command adds
-/// this many existing stripes to those counts.
+/// A metadata group keeps a count of its stripes for each shape. Stripes that predate those counts
+/// are added by `CountShapes` commands, this many per command.
 const STRIPES_PER_COUNT_COMMAND: u32 = 512;
 /// Versions listed per query.
 const VERSIONS_PER_PAGE: u32 = 128;
 /// Small objects are copied concurrently, so that they share stripes.
 const CONCURRENT_SMALL_COPIES_MAX: usize = 16;
-/// Restriping runs only while more than 1/N of the capacity is free, because the old stripes are
-/// retained until the next metadata backup. `tenfour status` warns of low space at the same
-/// threshold.
+/// Restriping runs only while the free space exceeds the total capacity divided by this number. The
+/// space is needed because the old stripes are retained until the next metadata backup. `tenfour
+/// status` warns of low space at the same threshold.
 const MIN_FREE_DIVISOR: u64 = 5;
 
 /// Handle to the background restriping task, which stops when this is dropped.
@@ -140,8 +142,8 @@ impl Gateway {
     }
 
     /// Restripes the metadata group if a pass is due and the group has stripes wider than `shape`.
-    /// On the first call for a shape, `next_pass_at` is `None`, and the group first finishes
-    /// counting its stripes.
+    /// `next_pass_at` is `None` on the first call for a shape. That call first makes the group
+    /// finish counting its stripes by shape.
     async fn restripe_if_due(
         &self,
         group: MetaGroupId,
@@ -195,9 +197,11 @@ impl Gateway {
         }
     }
 
-    /// Sends `CountShapes` commands until the metadata group has counted all its stripes. The
-    /// `Shapes` query succeeds slightly early, because it counts the last few stripes on the fly.
-    /// So one more command is sent after the query first succeeds, to complete the stored counts.
+    /// Sends `CountShapes` commands until the metadata group has counted all its stripes.
+    ///
+    /// The `Shapes` query already succeeds when a few stripes are left, because it counts those on
+    /// the fly. One more command is therefore sent after the query first succeeds, to complete the
+    /// stored counts.
     async fn finish_counting_shapes(
         &self,
         group: MetaGroupId,
@@ -508,9 +512,12 @@ impl Gateway {
     }
 }
 
-/// Whether all nodes are up, stripes of the current shape survive the configured number of node
-/// failures, and every placement group has all its disks. Otherwise restriping must wait: the shape
-/// may be temporary, the new shards would have to move again, and repair needs the bandwidth.
+/// Whether the cluster is stable enough for restriping. All nodes must be up, and every placement
+/// group must have all its disks. Stripes of the current shape must survive the configured number
+/// of node failures.
+///
+/// In an unstable cluster, the shape may be temporary, and the new shards would have to move again.
+/// Repair also needs the bandwidth.
 fn is_cluster_stable(map: &ClusterMap) -> bool {
     map.nodes.values().all(|node| node.state == NodeState::Up)
         && map

@@ -1,9 +1,9 @@
-//! A pool of ordinary (unregistered) buffers for plaintext before encryption or after decryption.
-//! Buffers are reused because new memory must be faulted in and zeroed, which can cost half as much
-//! as the encryption.
+//! A pool of ordinary (not RDMA-registered) buffers for plaintext, used before encryption and after
+//! decryption. Buffers are reused because new memory must be faulted in and zeroed, which can cost
+//! half as much as the encryption.
 //!
-//! Invariant: a buffer may contain another request's data, so it exposes only the bytes that its
-//! current owner has marked as filled.
+//! Invariant: a buffer exposes only the bytes that its current owner has marked as filled, because
+//! the rest may be another request's data.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -37,9 +37,11 @@ impl BufferPool {
         }
     }
 
-    /// Returns an empty buffer with a capacity of at least `bytes`. If `bytes` exceeds
-    /// `buffer_bytes`, or is less than three quarters of it, the buffer is unpooled and has the
-    /// exact size. A small, long-lived result thus does not occupy a whole pooled buffer.
+    /// Returns an empty buffer with a capacity of at least `bytes`.
+    ///
+    /// The pool is used only if `bytes` is between 75% and 100% of `buffer_bytes`. Any other size
+    /// is allocated exactly, so that a small, long-lived result does not occupy a whole pooled
+    /// buffer.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
         let is_poolable = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
         let idle_buffer = is_poolable
@@ -74,12 +76,12 @@ impl PooledBuffer {
             .unwrap_or_default()
     }
 
-    /// Marks `bytes` more bytes as filled.
+    /// Extends the filled part of the buffer by `bytes`.
     pub(crate) fn mark_filled(&mut self, bytes: usize) {
         self.filled_bytes = self.storage.len().min(self.filled_bytes + bytes);
     }
 
-    /// Marks that another thread will read the buffer. The buffer is then reused as late as
+    /// Records that another thread will read the buffer. The pool then reuses the buffer as late as
     /// possible, because writing to memory that is in another core's cache is slow.
     pub(crate) fn mark_cross_thread(mut self) -> Self {
         self.is_read_by_other_thread = true;

@@ -1,6 +1,6 @@
-//! Holds the data that GET requests (readers) have read ahead, while their clients consume what was
-//! already sent. Under memory pressure the oldest entry is evicted, and its reader fetches the data
-//! again when the client resumes. Slow or paused clients therefore cannot starve other requests of
+//! Holds the data that readers (GET requests) have read ahead, until their clients are ready for
+//! it. Under memory pressure the oldest entry is evicted, and its reader fetches the data again
+//! when the client resumes. Slow or paused clients therefore cannot starve other requests of
 //! memory.
 
 use parking_lot::Mutex;
@@ -64,8 +64,8 @@ impl Default for ReadaheadPool {
 }
 
 impl ReadaheadPool {
-    /// Adds an entry. A reader that puts back unsent data passes the data's original fetch time as
-    /// `fetched_at`, so that the entry's age is not reset.
+    /// Adds an entry. Its age is measured from `fetched_at`. A reader that puts back unsent data
+    /// passes the original fetch time, so that the age is not reset.
     pub(crate) fn put<T: ReadaheadData>(
         self: &Arc<Self>,
         buffered_data: T,

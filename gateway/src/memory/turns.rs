@@ -1,8 +1,10 @@
 //! A lock that serves users round-robin (stochastic fair queueing).
 //!
-//! Each user is hashed to a *flow* (one of a fixed number of queues), so two users may share a
+//! Each user is hashed to one of a fixed number of queues, called *flows*. Two users may share a
 //! flow. A request first takes the lock of its flow, and only then queues for the shared lock. Each
-//! flow lock thus admits one request to the shared queue, no matter how many requests a user sends.
+//! flow lock thus lets only one request queue for the shared lock, no matter how many requests a
+//! user sends.
+//!
 //! A flow has separate locks for small and large requests, so a user's small requests do not queue
 //! behind the large ones.
 
@@ -13,8 +15,8 @@ const FLOW_COUNT: usize = 256;
 /// A request that needs at most this much memory counts as small.
 const SMALL_BYTES_MAX: usize = 2 << 20;
 
-/// Identifies a user for fair queueing, as a hash bucket of the account name. The gateway's own
-/// work uses the default value.
+/// The flow that a user belongs to, chosen by hashing the account name. The gateway's own work uses
+/// the default flow.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct Flow(usize);
 
@@ -39,7 +41,7 @@ impl FairLock {
         }
     }
 
-    /// Waits for the turn of a request that needs `bytes` of memory. The turn lasts until the
+    /// Acquires the lock for a request that needs `bytes` of memory. The lock is held until both
     /// guards are dropped.
     pub(super) async fn take(&self, flow: Flow, bytes: usize) -> [MutexGuard<'_, ()>; 2] {
         let flow_guard = self.flow_locks[flow.0][usize::from(bytes > SMALL_BYTES_MAX)]

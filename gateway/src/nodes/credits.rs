@@ -1,12 +1,12 @@
-//! Tracks which staging slots are free. A staging slot is a buffer on a node that receives one
-//! shard, and a credit is the right to write to a slot once.
+//! Tracks which staging slots are free. A *staging slot* is a buffer on a storage node that
+//! receives one shard. A *credit* is the right to write to a slot once.
 //!
 //! A request takes all its credits at once, or waits without holding any
-//! ([`Credits::acquire_all`]), so requests cannot deadlock. A granted credit must be used
-//! immediately or dropped, which frees its slot.
+//! ([`CreditPool::acquire_all`]), so requests cannot deadlock. A granted credit must be used
+//! immediately or dropped. Dropping it frees its slot.
 //!
-//! Invariant: a slot is either free, held by one `Credit`, or written to and awaiting the node's
-//! response. The credits of a closed connection are discarded.
+//! Invariant: a slot is always in one of three states: free, held by one `Credit`, or waiting for
+//! the node to respond to a write. The credits of a closed connection are discarded.
 
 use super::dormancy::Dormancy;
 use super::link::{Link, StoreResponse};
@@ -33,14 +33,14 @@ struct CreditTable {
 
 struct NodeCredits {
     connection_state: ConnectionState,
-    /// Number of slots that the node granted on its last connection.
+    /// Number of slots that the node granted on its most recent connection.
     slot_count: usize,
-    /// The free slots, as slot number and remote memory address.
+    /// The number and remote memory address of each free slot.
     ///
-    /// Slots are used in FIFO order for the sake of nodes that run an older release. Those nodes
-    /// revoke access to a slot that is unused for 7 days, and close the connection if the slot is
-    /// then written to. Rotating through the slots prevents this, as long as every slot gets
-    /// written within those 7 days.
+    /// Slots are used in FIFO order, for compatibility with nodes that run an older release. Those
+    /// nodes revoke access to a slot that is unused for 7 days, and close the connection if the
+    /// slot is then written to. Rotating through the slots prevents this, as long as every slot
+    /// gets written within those 7 days.
     free_slots: VecDeque<(u16, Remote)>,
 }
 
@@ -73,8 +73,8 @@ pub(crate) struct Credit {
 pub(crate) struct NodeUnavailable;
 
 impl CreditPool {
-    /// Waits until a credit is free for every entry of `nodes` at the same time, and returns the
-    /// credits in that order. `nodes` must not be empty, and may repeat a node. Dropping the future
+    /// Waits until it can take one credit per entry of `nodes`, all at once. Returns the credits in
+    /// the order of `nodes`, which must not be empty and may repeat a node. Dropping the future
     /// removes the request from the queue.
     pub(crate) async fn acquire_all(
         self: &Arc<Self>,
@@ -162,8 +162,9 @@ impl CreditPool {
         true
     }
 
-    /// Fails the requests that wait for the slots of a closed connection, which may unblock
-    /// requests queued behind them. Does nothing if the node already has a newer connection.
+    /// Fails the requests that are waiting for the slots of a closed connection. This may unblock
+    /// requests that are queued behind them. Does nothing if the node already has a newer
+    /// connection.
     pub(super) fn handle_connection_closed(self: &Arc<Self>, link: &Link) {
         self.remove_node_if(link.node(), |state| state.is_connected_via(link));
     }
@@ -236,7 +237,7 @@ impl CreditPool {
     }
 }
 
-/// A position in the wait queue. Dropping it may unblock later waiters.
+/// Removes a request from the wait queue when dropped, which may unblock later requests.
 struct QueueGuard<'a> {
     credits: &'a Arc<CreditPool>,
     queue_ticket: u64,
@@ -264,9 +265,11 @@ fn deliver_credits(grants: Vec<CreditGrant>) {
 }
 
 impl CreditTable {
-    /// Grants credits to the requests that wait for `changed_nodes`. A node has changed if its
-    /// credits were returned, or if one of its waiters left the queue. A waiter that needs more
-    /// slots than a node has in total gets an error, so that it does not block others.
+    /// Grants credits to the requests that are waiting for `changed_nodes`. A node counts as
+    /// changed if it has gained free slots, or if one of its waiters has left the queue.
+    ///
+    /// A waiter that needs more slots than a node has in total gets an error, so that it does not
+    /// block others.
     fn serve_waiters(
         &mut self,
         credit_pool: &Arc<CreditPool>,
@@ -346,9 +349,9 @@ impl Credit {
         self.link.provider()
     }
 
-    /// Writes a record (a shard with its header) for `disk` into the slot. The node's response, or
-    /// a later failure, is delivered to `inbox` under `tag`. Returns an error only if the write
-    /// could not be posted.
+    /// Writes a record (a shard with its header) for `disk` into the slot. Returns an error only if
+    /// the write could not be posted. Otherwise `inbox` later receives the node's response or a
+    /// failure, labelled with `tag`.
     pub(crate) fn write_record(
         mut self,
         disk: DiskId,
@@ -487,7 +490,7 @@ mod tests {
             Poll::Ready(Err(NodeUnavailable))
         ));
         assert!(matches!(poll!(&mut one_slot_request), Poll::Ready(Ok(_))));
-        // A new request that still assumes two slots fails as well.
+        // A new request for two slots fails as well.
         assert!(matches!(
             poll!(pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]))),
             Poll::Ready(Err(NodeUnavailable))

@@ -1,12 +1,13 @@
-//! Tracks dormant nodes, which are connected only on demand. In a large cluster, a gateway connects
-//! only to the nodes that it uses. In a small cluster all nodes stay connected.
+//! Tracks dormant nodes. A storage node is *dormant* if the gateway connects to it only on demand.
+//! In a large cluster, a gateway connects only to the nodes that it uses. In a small cluster, all
+//! nodes stay connected.
 //!
 //! Each connection costs memory on the gateway. It also reserves staging slots (buffers for
 //! incoming shards) on the node, which other gateways then cannot use.
 //!
 //! Invariant: a dormant node counts as responsive, so placement and reads do not avoid it.
-//! Acquiring staging slots or reading a shard wakes the node (starts a connection). The node counts
-//! as unavailable only if connecting fails.
+//! Acquiring staging slots or reading a shard *wakes* the node, which starts a connection attempt.
+//! The node counts as unavailable only if that attempt fails.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 pub(super) struct Dormancy {
     state: Mutex<State>,
     wake_notify: Notify,
-    /// Number of dormant nodes. All nodes share this counter.
+    /// Number of dormant or waking nodes. All nodes share this counter.
     dormant_count: Arc<AtomicUsize>,
 }
 
@@ -50,8 +51,8 @@ impl Dormancy {
         }
     }
 
-    /// Ends the dormancy, once connecting has succeeded or failed. Returns whether the node was
-    /// dormant or waking.
+    /// Marks the node as awake after a connection attempt, whether or not the attempt succeeded.
+    /// Returns whether the node was dormant or waking.
     pub(super) fn mark_awake(&self) -> bool {
         let was_dormant: bool =
             std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
@@ -70,7 +71,7 @@ impl Dormancy {
         }
     }
 
-    /// Waits for `wake` if the node is dormant.
+    /// If the node is dormant, waits until `wake` is called.
     pub(super) async fn wait_until_woken(&self) {
         while *self.state.lock() == State::Dormant {
             self.wake_notify.notified().await;

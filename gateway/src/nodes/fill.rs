@@ -1,10 +1,11 @@
 //! Tracks how full the disks are, based on what their nodes report to the metadata service.
 //! Placement uses the fill levels as a hint, so that no disk fills up long before the others.
 //!
-//! Disks are assigned to placement groups in proportion to their weight, but still fill unevenly:
-//! weights are whole GiB, placement is random, and a disk may hold other data. Only disks that are
-//! clearly fuller than average are avoided; otherwise a few placement groups would get all the
-//! load.
+//! Disks are assigned to placement groups in proportion to their weight. They still fill unevenly,
+//! because weights are rounded to whole GiB, placement is random, and a disk may hold other data.
+//!
+//! Placement avoids only disks that are clearly fuller than average. If it avoided more, a few
+//! placement groups would get all the load.
 
 use super::NodeRegistry;
 use std::collections::HashMap;
@@ -32,7 +33,7 @@ const TOLERATED_EXCESS_UNITS: u64 = 2;
 #[derive(Default)]
 pub(crate) struct DiskFillLevels {
     free_units: HashMap<DiskId, u64>,
-    /// Disks that are clearly fuller than average, with their excess in units.
+    /// For each disk that is clearly fuller than average, the fill units above the tolerated level.
     excess_units: HashMap<DiskId, u64>,
 }
 
@@ -76,8 +77,8 @@ impl DiskFillLevels {
         }
     }
 
-    /// Returns a disk's free space in fill units. Never returns 0, which would exclude the disk
-    /// from placement: a disk that was reported as full may have space by now.
+    /// Returns a disk's free space in fill units. The result is at least 1, because 0 would exclude
+    /// the disk from placement. A disk that was reported as full may have space by now.
     pub(crate) fn free_units(&self, disk: DiskId) -> u64 {
         self.free_units
             .get(&disk)
@@ -91,7 +92,6 @@ impl DiskFillLevels {
     }
 }
 
-/// Refreshes the fill levels periodically.
 pub(super) async fn refresh_fill_periodically(nodes: NodeRegistry, metadata: Metadata) {
     loop {
         if let Some(fill) = fetch_disk_fill(&metadata).await {

@@ -1,7 +1,7 @@
-//! Collects the nodes' responses for one stripe write (fan-out) or read (gather).
+//! Collects the storage nodes' responses for one stripe write or read.
 //!
-//! The waiter states how many responses it needs, so that 14 responses wake it once rather than 14
-//! times. Only an urgent response (a failure) wakes it earlier.
+//! The waiting task states how many responses it needs, so that it is woken once instead of once
+//! per shard. Only an urgent response (a failure) wakes it earlier.
 //!
 //! Invariant: no delivered response is lost, even if a wait is cancelled.
 
@@ -51,8 +51,8 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Waits until `min_responses` responses have arrived, or one urgent response has. Takes all
-    /// responses that have arrived.
+    /// Waits for `min_responses` responses or for one urgent response, then takes all that have
+    /// arrived.
     pub(crate) async fn take(&self, min_responses: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();

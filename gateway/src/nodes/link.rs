@@ -1,11 +1,13 @@
 //! A `Link` is a live connection to a storage node. It tracks requests in flight and passes their
-//! responses to the callers. A *store* writes a shard to the node, and a *fetch* reads part of one.
-//! A *delivery* makes the node write a chunk directly into a client's memory. The caller gives each
-//! of these requests a *tag*, which is returned with the response.
+//! responses to the callers.
 //!
-//! A request stays registered until its response arrives, even if the caller has given up, because
-//! the request owns memory that the node may still write to. If the node's access to that memory
-//! were revoked, a late write would break the whole connection.
+//! A *store* writes a shard to the node, and a *fetch* reads part of one. A *delivery* makes the
+//! node write a chunk directly into a client's memory. The caller labels each of these requests
+//! with a number (its *tag*), which is returned with the response.
+//!
+//! A fetch holds a *grant*, which lets the node write to a buffer on the gateway. The request stays
+//! registered until its response arrives, even if the caller has given up. Removing it earlier
+//! would revoke the grant, and a late write by the node would then break the whole connection.
 
 mod deliveries;
 
@@ -67,8 +69,9 @@ pub(crate) struct FetchResponse {
     pub(crate) result: Result<(Grant, ShardChecksums), NodeError>,
 }
 
-/// The response to [`Link::send_fetch_many`]: the memory that the node wrote to, and a result for each
-/// range. `None` if the connection failed.
+/// The response to [`Link::send_fetch_many`]. `result` holds the memory that the node wrote to, and
+/// the outcome for each range. It is `None` if the connection failed or the response had the wrong
+/// type.
 pub(crate) struct FetchManyResponse {
     pub(crate) tag: usize,
     pub(crate) result: Option<(Grant, Vec<Result<ShardChecksums, ShardError>>)>,
@@ -99,8 +102,8 @@ struct PendingStore {
     inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
     sent_at: Instant,
-    /// The write's completion handle, which is held but never awaited. The node's response also
-    /// proves that the write has completed, and waiting only for the response is cheaper.
+    /// The completion handle of the RDMA write. It is held but never awaited: the node's response
+    /// also proves that the write has completed, and waiting only for the response is cheaper.
     _completion: Option<Completion<()>>,
 }
 
@@ -124,12 +127,12 @@ pub(crate) enum ResponseRecipient {
         inbox: Arc<Inbox<FetchManyResponse>>,
         tag: usize,
     },
-    /// Any other request.
+    /// Any other request. Its caller awaits the response on this channel.
     Call(oneshot::Sender<FromNode>),
     /// A liveness probe.
     Probe,
-    /// A query for the transports and endpoints over which the node can reach clients. The response
-    /// is stored in the link's `direct_read_support`.
+    /// A query that asks which transports and endpoints the node offers to clients. The response is
+    /// stored in the link's `direct_read_support`.
     DirectReadSupport,
 }
 
@@ -193,8 +196,8 @@ impl Link {
         &self.connection
     }
 
-    /// Reports whether the node or any of its disks is late, that is, has a request with no
-    /// response within `threshold`. Stores count only if `include_stores` is set.
+    /// Reports whether the node or any of its disks is late. Late means that a request has been
+    /// outstanding for longer than `threshold`. Stores count only if `include_stores` is set.
     pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
         self.request_table.lock().lateness_tracker.lateness(
             threshold,
@@ -211,8 +214,8 @@ impl Link {
             .is_silent(threshold, Instant::now())
     }
 
-    /// Writes a record (a shard with its header) for `disk` into a staging slot. The node's
-    /// response is delivered to `inbox` under `tag`.
+    /// Writes a record (a shard with its header) for `disk` into a staging slot. `inbox` later
+    /// receives the node's response, labelled with `tag`.
     pub(super) fn send_store(
         &self,
         disk: DiskId,
@@ -261,7 +264,8 @@ impl Link {
             None => NodeError::Busy,
         };
         // If the pending store is no longer in the table, the connection has just failed and the
-        // error is already in the inbox. Return `Ok` then, so that the error is not reported twice.
+        // error is already in the inbox. In that case return `Ok`, so that the error is not
+        // reported twice.
         let mut request_table = self.request_table.lock();
         request_table
             .lateness_tracker
@@ -273,10 +277,11 @@ impl Link {
         }
     }
 
-    /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is the
-    /// version of the cluster map that was used to locate the shard, and `feature_level` selects
-    /// the message format. The caller must verify the data, because the node may send it
-    /// unverified.
+    /// Asks the node to write a range of a shard's payload to the start of `buffer`. The caller
+    /// must verify the data, because the node may send it unverified.
+    ///
+    /// `epoch` is the version of the cluster map that was used to locate the shard. The cluster's
+    /// `feature_level` selects the message format.
     pub(crate) fn send_fetch(
         &self,
         shard: ShardRef,
@@ -446,7 +451,8 @@ impl Link {
         }
     }
 
-    /// Passes the result of a store to its inbox. `slot_number` identifies the store by its staging slot.
+    /// Passes the result of a store to its inbox. The store is identified by the staging slot that
+    /// it wrote to.
     pub(super) fn complete_store(
         &self,
         slot_number: u16,
@@ -523,7 +529,7 @@ impl Link {
                 };
                 inbox.deliver(FetchManyResponse { tag, result }, false);
                 // Report this as a fetch latency. Batched and single fetches share the disks'
-                // queues, so one latency estimate (the hedge delay) covers both.
+                // queues, so the same latency estimate decides when to hedge either kind.
                 return ResponseLatency::Fetch(sent_at.elapsed());
             }
             // The caller may have stopped waiting.
@@ -537,7 +543,7 @@ impl Link {
     }
 
     /// Fault injection: releases a fetch and its memory before the node has responded. Tests enable
-    /// this deliberate bug to check that they detect it.
+    /// this deliberate bug to check that it is detected.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let is_matching_fetch = |pending: &mut PendingRequest| match &pending.recipient {
             ResponseRecipient::Fetch {

@@ -1,11 +1,14 @@
 //! This gateway's view of the storage nodes. Maintains one connection (`Link`) per node in the
-//! background, and tracks which nodes are disconnected, late (overdue with responses) or full. Also
-//! holds the *credits*: the rights to write to the nodes' staging slots (buffers for incoming
-//! shards).
+//! background, and tracks which nodes are disconnected, late or full. Shard placement is not
+//! decided here.
 //!
-//! This view is independent of the cluster map: a node that the map shows as up is unavailable to
-//! this gateway while there is no connection. In a large cluster, an unused node is *dormant*: it
-//! is connected only on demand. Shard placement is not decided here.
+//! A *store* is a shard write, and a *fetch* is a shard read. A node or disk is *late* if its
+//! responses are overdue. A *staging slot* is a buffer on a node that receives one shard, and a
+//! *credit* is the right to write to one. In a large cluster, an unused node is *dormant*: it is
+//! connected only on demand.
+//!
+//! This view is independent of the cluster map. While this gateway has no connection to a node that
+//! is not dormant, it treats the node as unavailable even if the map shows it as up.
 
 mod credits;
 mod dormancy;
@@ -47,8 +50,8 @@ use tenfour_types::{ClusterId, DiskId, Epoch, NodeId, Scaled, ShardIndex, Stripe
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
-/// Interval at which the cluster map is polled for added or removed nodes, and late nodes are
-/// probed.
+/// Interval between checks of the cluster map for added or removed nodes. Late nodes are probed at
+/// the same interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long requests share a cached health view in a large cluster. Without the cache, each request
 /// would lock every connection, of which there may be a thousand.
@@ -62,7 +65,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct NodesConfig {
     pub(crate) cluster_id: ClusterId,
     pub(crate) node_down_timeout: Duration,
-    /// Interval at which preferred endpoints are retried for a node that is connected over a
+    /// How often the gateway retries a node's preferred endpoints while it is connected over a
     /// fallback endpoint.
     pub(crate) endpoint_upgrade_interval: Duration,
     pub(crate) store_latency: LatencyTracker,
@@ -87,9 +90,10 @@ struct HealthSnapshot {
 }
 
 impl HealthView {
-    /// Whether a disk's node is connected, and neither the node nor the disk is late. Lateness is
-    /// ignored if the slow nodes outnumber both `PARITY_SHARDS` and a third of the connected nodes,
-    /// because the cause is then probably this gateway or the network.
+    /// Whether the disk's node is connected, and neither the node nor the disk is late.
+    ///
+    /// Lateness is ignored if too many nodes are slow: more than `PARITY_SHARDS`, and more than a
+    /// third of the connected nodes. The cause is then probably this gateway or the network.
     pub(crate) fn is_ready(&self, node: NodeId, disk: DiskId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
@@ -121,16 +125,16 @@ pub(crate) struct NodeRegistry {
 
 pub(crate) struct NodesState {
     config: NodesConfig,
-    /// Random offset that selects among a node's endpoints of the same transport, so that different
-    /// gateways prefer different NICs.
+    /// Random offset into a node's list of endpoints for one transport. It makes different gateways
+    /// prefer different NICs of the node.
     endpoint_offset: usize,
     domain: Domain,
     credits: Arc<CreditPool>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Number of dormant peers.
     dormant_count: Arc<AtomicUsize>,
-    /// The cached health views, each with the time at which it was computed: index 0 for writes, 1
-    /// for reads.
+    /// The cached health views for writes (index 0) and reads (index 1), each with the time at
+    /// which it was computed.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
     rejections: RecentRejections,
     disk_fill: ArcSwap<DiskFillLevels>,
@@ -182,7 +186,8 @@ impl NodeRegistry {
         nodes
     }
 
-    /// Waits up to `max_wait` until as many nodes are responsive as the map shows as up.
+    /// Waits until the number of responsive nodes reaches the number that the cluster map shows as
+    /// up. Gives up after `max_wait`.
     pub(crate) async fn wait_for_connections(&self, max_wait: Duration) {
         let deadline = Instant::now() + max_wait;
         while self.ready_count()
@@ -216,8 +221,8 @@ impl NodeRegistry {
             .count()
     }
 
-    /// Starts connecting to the dormant nodes (see `dormancy.rs`) that hold a stripe's shards, and
-    /// waits up to `WAKE_TIMEOUT` for the connections.
+    /// Starts connecting to the dormant nodes that hold a stripe's shards, and waits up to
+    /// `WAKE_TIMEOUT` for the connections.
     pub(crate) async fn wake_stripe_nodes(&self, map: &ClusterMap, stripe_row: &StripeRow) {
         let dormant_peers = self.start_waking(map, stripe_row);
         let deadline = Instant::now() + WAKE_TIMEOUT.scaled();
@@ -230,8 +235,8 @@ impl NodeRegistry {
         }
     }
 
-    /// Like `wake_stripe_nodes`, but does not wait. Returns `true` if none of those nodes is dormant, so
-    /// that there is nothing to wait for.
+    /// Like `wake_stripe_nodes`, but does not wait. Returns `true` if none of the stripe's nodes
+    /// needed waking.
     pub(crate) fn try_wake_stripe_nodes(&self, map: &ClusterMap, stripe_row: &StripeRow) -> bool {
         self.start_waking(map, stripe_row).is_empty()
     }
@@ -266,7 +271,7 @@ impl NodeRegistry {
         link
     }
 
-    /// Like `link_or_wake`, but waits until a dormant node is connected, or connecting has failed.
+    /// Like `link_or_wake`, but if the node is dormant, waits for the connection attempt to finish.
     pub(crate) async fn wait_for_link(&self, node: NodeId) -> Option<Arc<Link>> {
         let peer: Arc<Peer> = Arc::clone(self.shared.peers.read().get(&node)?);
         // Allow three timeouts: one for an unresponsive endpoint, one to connect to the next, and
@@ -280,8 +285,8 @@ impl NodeRegistry {
     }
 
     /// Returns the health view for writes. A node counts as late if it has a request outstanding
-    /// and has been silent for twice the hedge delay (the time after which a request is also sent
-    /// to another node).
+    /// and has been silent for twice the hedge delay. The hedge delay is the time after which an
+    /// unanswered request is also sent to another node.
     pub(crate) fn view_for_writing(&self) -> HealthView {
         let late_threshold: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
         self.cached_view(0, || self.compute_view(late_threshold, true))
@@ -318,9 +323,9 @@ impl NodeRegistry {
         }
     }
 
-    /// Computes a health view in which a node or disk is late after `late_threshold` without a
-    /// response. The threshold is capped at `node_down_timeout`, so that a node that is considered
-    /// down always counts as late.
+    /// Computes a health view in which a node or disk counts as late once it has not responded for
+    /// `late_threshold`. The threshold is capped at `node_down_timeout`, so that a node that is
+    /// considered down always counts as late.
     fn compute_view(&self, late_threshold: Duration, include_stores: bool) -> HealthView {
         let late_threshold = late_threshold.min(self.shared.config.node_down_timeout);
         let mut snapshot = HealthSnapshot::default();
@@ -363,12 +368,12 @@ impl NodeRegistry {
         self.shared.config.fetch_latency.hedge_delay()
     }
 
-    /// Time without progress after which the deliveries of a direct read are overdue.
+    /// Time without progress after which a delivery is overdue. A delivery is a node's write
+    /// directly into a client's memory.
     pub(crate) fn delivery_hedge_delay(&self) -> Duration {
         self.shared.config.delivery_latency.hedge_delay()
     }
 
-    /// Records that a disk rejected a shard.
     pub(crate) fn record_rejection(&self, disk: DiskId, error: ShardError) {
         self.shared.rejections.record_if_persistent(disk, error);
         if error == ShardError::DiskFull {
@@ -388,7 +393,6 @@ impl NodeRegistry {
         self.shared.rejections.unexpired_reasons()
     }
 
-    /// Returns the fill levels of the disks.
     pub(crate) fn disk_fill(&self) -> Arc<DiskFillLevels> {
         self.shared.disk_fill.load_full()
     }
@@ -438,8 +442,8 @@ impl NodeRegistry {
     }
 }
 
-/// Applies changes of the cluster map, and probes late nodes. A node that responds to a probe is
-/// ready again, but its unresponsive disks stay late.
+/// Applies changes to the cluster map, and probes late nodes. A node that responds to a probe is no
+/// longer late, but its unresponsive disks still are.
 async fn monitor_nodes(nodes: NodeRegistry, metadata: Metadata) {
     let mut applied_epoch: Option<Epoch> = None;
     let mut poll_timer = tokio::time::interval(POLL_INTERVAL);

@@ -29,10 +29,10 @@ pub(super) struct OutstandingRequests {
     last_response_at: Option<Instant>,
 }
 
-/// Whether a node is overdue with responses, and which of its disks are.
+/// Whether a node is late, and which of its disks are.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct Lateness {
-    /// Whether the node as a whole is late.
+    /// Whether the whole node is late, as opposed to only some of its disks.
     pub(super) is_node_late: bool,
     pub(super) late_disks: Vec<DiskId>,
 }
@@ -85,10 +85,14 @@ impl OutstandingRequests {
         })
     }
 
-    /// Reports the late disks, and whether the node itself is late. A disk is late if its requests
-    /// have had no response for `threshold`. The node is late if it has sent no response at all
-    /// since an overdue request was made, or if overdue stores occupy all its staging slots. Stores
-    /// count only if `include_stores` is set.
+    /// Reports the late disks, and whether the node itself is late. Stores count only if
+    /// `include_stores` is set.
+    ///
+    /// A disk is late if its requests have had no response for `threshold`. The node is late in
+    /// either of two cases:
+    ///
+    /// - It has sent no response of any kind since an overdue request was made.
+    /// - Overdue stores occupy all its staging slots.
     pub(super) fn lateness(
         &self,
         threshold: Duration,

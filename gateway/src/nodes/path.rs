@@ -1,16 +1,17 @@
-//! Chooses which of a node's endpoints to use: the first reachable one in the node's order of
-//! preference. If a node has several endpoints of the same provider (transport), they are on
-//! different network paths, such as different NICs. Connections to the nodes are spread over those
-//! paths, and fail over between them.
-//!
-//! An endpoint that failed is tried last for a while, so that a dead NIC costs one timeout rather
-//! than one per reconnection. Each change of endpoint is logged once, with the reasons why the
-//! preferred endpoints failed. A node is identified by the handshake and its `Hello` message, never
-//! by its address.
+//! Chooses which of a storage node's endpoints to use: the first reachable one in the node's order
+//! of preference. A *provider* is a transport, such as verbs or TCP. Several endpoints of the same
+//! provider are on different network paths, such as different NICs. Connections are spread over
+//! those paths, and fail over between them.
 //!
 //! An unreachable address must not delay the connection to a node that is reachable at another
-//! address. The first attempt at an endpoint that has alternatives therefore has a short timeout.
-//! After a node restarts, the endpoint that worked before is tried ahead of those that failed.
+//! address:
+//!
+//! - The first attempt at an endpoint has a short timeout if there are alternatives.
+//! - A failed endpoint is tried last for a while, so a dead NIC does not delay every reconnection.
+//! - After a node restarts, the endpoint that worked before is tried ahead of those that failed.
+//!
+//! Each change of endpoint is logged once, with the reasons why the preferred endpoints failed. A
+//! node is identified by the handshake and its `Hello` message, never by its address.
 
 use super::CONNECT_TIMEOUT;
 use std::time::{Duration, Instant};
@@ -23,9 +24,8 @@ use tokio::time::timeout;
 const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
 /// Timeout of the first attempt at an endpoint, if the same provider has another endpoint to try.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for an endpoint that failed recently, if the last connection used another endpoint of
-/// the same provider. The timeout is short because the node is more likely to come back on that
-/// other endpoint.
+/// Short timeout for an endpoint that failed recently. It applies if the last connection used
+/// another endpoint of the same provider, because the node is more likely to come back there.
 const FAILED_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
 const FAILED_ENDPOINTS_MAX: usize = 16;
@@ -77,12 +77,12 @@ pub(super) struct NodeConnection {
 /// Chooses among one node's endpoints, based on their connection history.
 pub(super) struct EndpointSelector {
     node_id: NodeId,
-    /// Selects which of several endpoints of the same provider is preferred.
+    /// Offset that selects which of several endpoints of the same provider is preferred.
     endpoint_rotation: usize,
     failure_ttl: Duration,
     /// Endpoints that failed, with the time and reason.
     failed_endpoints: Vec<(Endpoint, Instant, String)>,
-    /// The last endpoint that worked until its connection broke.
+    /// The endpoint of the most recent established connection that broke.
     last_broken_endpoint: Option<BrokenEndpoint>,
     /// The endpoint in use when the last "connected" message was logged.
     logged_endpoint: Option<Endpoint>,
@@ -145,9 +145,9 @@ impl EndpointSelector {
 
     /// Orders the endpoints for connection attempts. Endpoints that failed recently come last.
     ///
-    /// An endpoint whose established connection broke comes after its provider's other endpoints,
-    /// but before less preferred providers. If a reconnection to it fails too, it counts as failed,
-    /// but comes first among its provider's failed endpoints.
+    /// An endpoint whose established connection broke is a special case. It comes after its
+    /// provider's other endpoints, but before less preferred providers. Once a reconnection to it
+    /// has failed too, it moves to the failed endpoints, ahead of the others of its provider.
     fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken_endpoint = self.recently_broken_endpoint();
         let is_broken = |endpoint: &Endpoint| {
@@ -193,7 +193,7 @@ impl EndpointSelector {
             .filter(|broken_endpoint| broken_endpoint.broken_at.elapsed() < self.failure_ttl)
     }
 
-    /// Tries to connect over an endpoint that is preferred to `current_endpoint`.
+    /// Tries to connect over an endpoint that ranks higher than `current_endpoint`.
     pub(super) async fn try_upgrade(
         &mut self,
         current_endpoint: &Endpoint,
@@ -258,7 +258,6 @@ impl EndpointSelector {
         None
     }
 
-    /// Returns the other endpoints of the same provider.
     pub(super) fn same_provider_alternatives(
         &self,
         current_endpoint: &Endpoint,
@@ -273,8 +272,8 @@ impl EndpointSelector {
         usable_endpoints
     }
 
-    /// Opens another connection to `current_endpoint`, and returns it if the node grants it more
-    /// than `slot_count` slots.
+    /// Opens a second connection to `current_endpoint`. Returns it only if the node grants it more
+    /// than `slot_count` staging slots.
     pub(super) async fn connect_with_more_slots(
         current_endpoint: &Endpoint,
         slot_count: usize,
@@ -295,7 +294,8 @@ impl EndpointSelector {
         None
     }
 
-    /// Connects to one endpoint, verifies the node's identity and receives its slots.
+    /// Connects to one endpoint, verifies the node's identity, and receives the list of staging
+    /// slots.
     async fn try_connect(
         &mut self,
         endpoint: &Endpoint,
@@ -319,7 +319,7 @@ impl EndpointSelector {
         finish_handshake(connect_result?, endpoint, hello).await
     }
 
-    /// Whether any endpoint is preferred to `current_endpoint`.
+    /// Whether any usable endpoint ranks higher than `current_endpoint`.
     pub(super) fn can_upgrade(
         &self,
         current_endpoint: &Endpoint,
@@ -333,7 +333,7 @@ impl EndpointSelector {
     }
 
     /// Records a broken connection. The next connection uses another endpoint of the same provider
-    /// if possible, since finding out that this one is dead may take a full timeout.
+    /// if possible, because retrying a dead endpoint may cost a full timeout.
     pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,

@@ -1,6 +1,11 @@
 //! A `Peer` keeps one storage node connected for as long as the node is in the cluster map. It
-//! connects, dispatches responses and reconnects. In a large cluster, an unused node is *dormant*:
-//! it is disconnected until a request needs it ([`Dormancy`]).
+//! connects, dispatches responses and reconnects.
+//!
+//! On each connection, the node grants *staging slots*: buffers that each receive one shard. A
+//! *credit* is the right to write to one of them.
+//!
+//! In a large cluster, an unused node is *dormant*: it stays disconnected until a request needs it
+//! ([`Dormancy`]).
 
 use super::dormancy::{ALWAYS_CONNECTED_NODES_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
@@ -30,11 +35,11 @@ const RECONNECT_BACKOFF_RANGE: (Duration, Duration) =
 /// Poll interval and timeout for draining a replaced connection.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between checks that a connection still responds, and the time allowed for a probe's
-/// response.
+/// Interval between checks that a connection still responds. It is also the time that a node has to
+/// respond to a probe.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum interval between attempts to get more staging slots (the node's buffers for incoming
-/// shards), as a multiple of `PeerContext::upgrade_interval`.
+/// Maximum interval between attempts to get more staging slots, as a multiple of
+/// `PeerContext::upgrade_interval`.
 const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
 pub(super) struct Peer {
@@ -46,8 +51,8 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Starts the task that keeps the node connected. With `starts_dormant`, the node is connected
-    /// on first use or after a random delay, whichever comes first.
+    /// Starts the task that keeps the node connected. If `starts_dormant` is set, the node is
+    /// connected on first use or after a random delay, whichever comes first.
     pub(super) fn start(
         node_id: NodeId,
         map_entry: &Node,
@@ -119,8 +124,8 @@ impl Peer {
     }
 }
 
-/// The shared state that a peer's task needs. The task rebuilds it from a weak reference before
-/// each connection attempt, so that it ends once the gateway has been dropped.
+/// A copy of the shared state that a peer's task needs. Between connections the task holds only a
+/// weak reference to that state, so the task ends once the gateway has been dropped.
 struct PeerContext {
     domain: Domain,
     credits: Arc<CreditPool>,
@@ -156,8 +161,8 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<NodesState>) {
     let mut selector =
         EndpointSelector::new(peer.id, context.endpoint_rotation, context.upgrade_interval);
     drop(context);
-    // Connect once after a random delay, to learn whether the node is reachable before it is
-    // needed.
+    // Even a dormant node is connected once, after a random delay. This reveals whether it is
+    // reachable before a request needs it.
     let _ = timeout(
         jitter(INITIAL_CONNECT_SPREAD, rand::random()).scaled(),
         peer.dormancy.wait_until_woken(),
@@ -261,8 +266,11 @@ async fn serve_connection(
     None
 }
 
-/// Waits for a replacement connection: one to a preferred endpoint, one over another network path
-/// if this connection stops responding, or one with more staging slots.
+/// Waits until a better connection has been opened, and returns it. A connection is better if it:
+///
+/// - uses a preferred endpoint,
+/// - uses another network path after this connection has stopped responding, or
+/// - has more staging slots.
 ///
 /// A node grants slots only when a connection is opened, and other gateways may have held most of
 /// its slots at that time. Reconnecting may therefore yield more slots. Because that is not
@@ -275,8 +283,8 @@ async fn wait_for_replacement(
     (current_endpoint, slot_count): (&Endpoint, usize),
 ) -> NodeConnection {
     let (mut poll_count, mut next_poll_at) = (0_u64, Instant::now() + context.upgrade_interval);
-    // Keep this future across iterations. Detecting an unresponsive node takes two consecutive
-    // checks, and a poll for a better endpoint must not restart that sequence.
+    // Keep this future across iterations. It needs two consecutive checks to detect an unresponsive
+    // node, so recreating it at every poll would lose its progress.
     let mut unresponsive_future =
         Box::pin(wait_until_unresponsive(link, context.node_down_timeout));
     loop {
@@ -346,8 +354,8 @@ async fn wait_until_unused(
     }
 }
 
-/// Whether to request more slots at poll number `poll_count`, counted from 1. The interval doubles
-/// up to `SLOT_REQUEST_BACKOFF_MAX`.
+/// Whether to request more staging slots at poll number `poll_count`, counted from 1. The gap
+/// between requests doubles until it reaches `SLOT_REQUEST_BACKOFF_MAX` polls.
 fn should_request_slots(poll_count: u64) -> bool {
     poll_count.is_power_of_two() || poll_count.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
 }
@@ -375,8 +383,8 @@ async fn drain_and_close(
     node_down_timeout: Duration,
 ) {
     let drain = async {
-        // A writer may have acquired a credit (the right to write to a staging slot) just before
-        // the connection was replaced. Give it time to use that credit.
+        // A writer may have acquired a credit just before the connection was replaced. Give it time
+        // to use that credit.
         sleep(DRAIN_POLL_INTERVAL).await;
         while !link.is_idle() && !link.is_silent(node_down_timeout) {
             link.probe();
@@ -489,7 +497,7 @@ mod tests {
         Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), 1 << 20)).unwrap()
     }
 
-    /// Starts a mock node that grants each peer two slots.
+    /// Starts a mock node that grants two staging slots on each connection.
     async fn start_mock_node(key: &ClusterKey) -> Node {
         let domain = domain("node", key);
         let mut listener = domain
@@ -526,7 +534,7 @@ mod tests {
         }
     }
 
-    /// Starts a listener that is not a node.
+    /// Starts a TCP listener that closes every connection at once.
     async fn start_non_node_listener() -> Node {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoints = vec![format!("tcp:{}", listener.local_addr().unwrap())];

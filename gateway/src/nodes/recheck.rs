@@ -2,9 +2,9 @@
 //! the blocks that it sends, so without this request it would neither learn of the damage nor
 //! repair it.
 //!
-//! The work is bounded. Suspect shards are queued, and sent in batches with a pause after each. A
-//! batch makes one request per node, and lists each shard once. Shards that do not fit in the queue
-//! are skipped; a later read or scrub finds them again.
+//! To bound the work, suspect shards are queued and reported in batches, with a pause after each
+//! batch. A batch makes one request per node, and lists each shard once. Shards that do not fit in
+//! the queue are skipped; a later read or scrub finds them again.
 
 use super::NodeRegistry;
 use futures::future::join_all;
@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 /// Capacity of the queue of suspect shards, equal to the maximum number of shards in one request.
 pub(super) const SUSPECT_SHARDS_MAX: usize = 256;
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a node's response, which is used only for logging. A node that takes longer
+/// How long to wait for a node's response. The response is only logged: a node that takes longer
 /// still finishes the check and records its findings.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 

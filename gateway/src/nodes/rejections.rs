@@ -1,5 +1,5 @@
-//! Remembers which disks recently rejected a shard, and why. Writes skip full disks, and use disks
-//! that rejected a shard for another reason only as a last resort.
+//! Remembers which disks recently rejected a shard, and why. Writes skip full disks. They use
+//! out-of-service disks only as a last resort.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};

@@ -1,9 +1,10 @@
 //! A FIFO queue of waiters, each of which needs resources on a set of storage nodes. A waiter is
 //! identified by its *ticket*, an increasing number that gives its place in the queue.
 //!
-//! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes. Readiness is
-//! checked on every node response. The cost of that check must therefore depend only on the number
-//! of the waiter's nodes, and not on the length of the queue.
+//! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes.
+//!
+//! Readiness is checked on every response from a node, so the check must be cheap. Its cost depends
+//! on how many nodes the waiter needs, and not on the length of the queue.
 
 use std::collections::{BTreeSet, HashMap};
 use tenfour_types::NodeId;

@@ -1,15 +1,16 @@
 //! Decides when the next batch of small objects is written. Pure logic, with no clock and no tasks.
 //!
-//! A batch costs about the same regardless of its size: for each metadata group, 14 shard writes,
-//! 14 fsyncs and a Raft log entry. A few full batches are therefore better than many small ones.
+//! A batch costs about the same regardless of its size. For each metadata group, it takes 14 shard
+//! writes, 14 fsyncs and a Raft log entry. A few full batches are therefore better than many small
+//! ones.
 //!
 //! If no batch is in flight, an object is written immediately. Otherwise the object waits until all
-//! objects of the batch in flight are committed. A batch that takes more than [`LATE_FACTOR`] times
-//! the typical latency no longer delays the next batch.
+//! objects of the batch in flight are committed. It stops waiting if that batch takes more than
+//! [`LATE_FACTOR`] times the typical latency.
 //!
-//! The clients of a finished batch tend to send their next objects at the same time. The next batch
-//! therefore waits (lingers) until as many new objects have arrived as the finished batch held. It
-//! lingers no longer than the batch latency divided by [`LINGER_DIVISOR`].
+//! When a batch finishes, its clients tend to send their next objects at the same time. The next
+//! batch therefore waits (lingers) for as many new objects as the finished batch held. It lingers
+//! no longer than the batch latency divided by [`LINGER_DIVISOR`].
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,13 +21,12 @@ const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 const LINGER_DIVISOR: u32 = 4;
 /// Latency estimate until the first batch finishes.
 const INITIAL_LATENCY: Duration = Duration::from_millis(5);
-/// In the moving average of the batch latency, the newest sample's weight is 1 divided by this
-/// number.
+/// Each new sample has a weight of 1/N in the moving average of the batch latency.
 const LATENCY_SMOOTHING_DIVISOR: u32 = 4;
 
 pub(super) struct BatchTimer {
     started_batch_count: u64,
-    /// Sequence number and start time of the newest batch, while it is in flight.
+    /// The number and start time of the newest batch, while it is in flight.
     newest_batch_in_flight: Option<(u64, Instant)>,
     typical_latency: Duration,
     /// The number of objects that the next batch waits for, and the deadline of that wait.
@@ -65,8 +65,8 @@ impl BatchTimer {
         self.started_batch_count
     }
 
-    /// Records that a batch of `object_count` objects has finished, while `pending_count` other
-    /// objects are pending.
+    /// Records that a batch of `object_count` objects has finished. `pending_count` is the number
+    /// of objects that are already waiting for the next batch.
     pub(super) fn finish_batch(
         &mut self,
         batch_number: u64,

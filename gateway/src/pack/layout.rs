@@ -1,4 +1,8 @@
 //! Computes the positions of small objects in a shared stripe, as a pure function of their lengths.
+//!
+//! In a *shard-aligned* layout, each object lies within one shard, so a GET reads from one node. In
+//! a *contiguous* layout, the objects follow each other without padding. A stripe's *shape* is its
+//! number of data shards.
 
 use std::ops::{Range, RangeInclusive};
 use tenfour_encryption::stored_bytes;
@@ -9,12 +13,12 @@ use tenfour_types::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN};
 /// Objects up to this size count as tiny. They share a stripe even when the packer's memory budget
 /// is low, and may use more padding than other small objects.
 pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
-/// If all objects are tiny, a shard-aligned layout (each object within one shard) may use up to
-/// this many times the disk space of a contiguous layout.
+/// If all objects are tiny, a shard-aligned layout may use up to this many times the disk space of
+/// a contiguous layout.
 const TINY_ALIGNED_SPACE_FACTOR_MAX: usize = 2;
-/// If any object is not tiny, a shard-aligned layout may add padding of at most 1/N of the encoded
-/// size (objects plus parity). A 10+4 stripe then takes at most 1.5 times the objects' size. More
-/// padding would cost more than reading such an object from two nodes.
+/// If any object is not tiny, the padding of a shard-aligned layout is limited to 1/N of the
+/// encoded size (objects plus parity). A 10+4 stripe then takes at most 1.5 times the objects'
+/// size. More padding would cost more than reading such an object from two nodes.
 const NON_TINY_PADDING_DIVISOR: usize = 14;
 
 /// The layout of a shared stripe.
@@ -22,17 +26,17 @@ const NON_TINY_PADDING_DIVISOR: usize = 14;
 pub(super) struct PackLayout {
     pub(super) geometry: StripeGeometry,
     /// Each object's byte range in the stripe's data, in the order in which the objects were passed
-    /// to `plan_full_width_layout`.
+    /// to `plan_layout`.
     pub(super) ranges: Vec<Range<usize>>,
 }
 
 /// Plans the layout of a stripe. Returns `None` if there is no data, or more than fits in a stripe.
 ///
-/// A single object gets the shape (number of data shards) from `shapes` that takes the least disk
-/// space. If there are several objects, each is placed within one shard, so that a GET reads from
-/// one node. That layout is used only if it has little padding, and takes no more space than
-/// separate stripes would. Otherwise the objects are placed contiguously, and a GET reads from one
-/// more node per shard boundary crossed.
+/// A single object gets the shape from `shapes` that takes the least disk space.
+///
+/// Several objects get a shard-aligned layout if it needs little padding, and takes no more space
+/// than separate stripes would. Otherwise they get a contiguous layout, in which a GET reads from
+/// one more node for each shard boundary that the object crosses.
 pub(super) fn plan_layout(
     object_lengths: &[usize],
     shapes: &RangeInclusive<Shape>,
@@ -66,7 +70,7 @@ pub(super) fn plan_layout(
     Some(aligned_layout.unwrap_or(contiguous_layout))
 }
 
-/// Returns the bytes that the stripe takes on all disks together.
+/// Returns the total space that the stripe takes on all its disks.
 fn disk_bytes(geometry: StripeGeometry) -> usize {
     geometry.shape.disk_bytes(geometry.data_bytes)
 }
@@ -212,7 +216,8 @@ mod tests {
                 shard_counts_per_object(&layout).into_iter().max() <= Some(max_shards_per_object),
                 "{layout:?}"
             );
-            // The overhead includes headers, and padding of records to disk blocks.
+            // The limit of 1.5 times the data also covers shard headers, and padding to whole disk
+            // blocks.
             assert!(
                 total_disk_bytes(&layout) <= object_count * object_bytes * 3 / 2,
                 "{object_count}: {}",

@@ -3,8 +3,8 @@
 //! Each package is received into ordinary memory and hashed there. Only its ciphertext is written
 //! to the stripe.
 //!
-//! Invariant: plaintext never enters stripe memory, even briefly, since nodes that use the shared
-//! memory transport (`shm`) can read all stripe memory.
+//! Invariant: plaintext never enters the stripe's buffers, even briefly. Nodes that use the
+//! shared-memory transport (`shm`) can read all stripe buffers.
 
 use super::log_internal_error;
 use super::planner::StripePlanner;

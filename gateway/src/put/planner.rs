@@ -1,8 +1,8 @@
 //! Cuts the remaining data of a PUT into stripes.
 //!
-//! A stripe is normally as long as possible, and holds registered memory while it waits for the
-//! client's data. When memory is scarce, a stripe that is not full after a grace period is cut
-//! short: it is written with the data received so far. The next stripe is then sized to the amount
+//! A stripe is normally as long as possible, and holds RDMA-registered memory while it waits for
+//! the client's data. When memory is scarce, a stripe that is not full after a grace period is *cut
+//! short*: it is written with the data received so far. The next stripe is then sized to the amount
 //! that the client can send within one grace period. Slow clients therefore hold little memory, and
 //! no client has to be rejected for being slow.
 
@@ -32,7 +32,7 @@ pub(super) struct StripePlanner {
     /// The number of data shards in each stripe of the request.
     shape: Shape,
     remaining_bytes: u64,
-    /// Object bytes in the earlier stripes.
+    /// Number of object bytes in the stripes filled so far.
     consumed_bytes: u64,
     is_encrypted: bool,
     /// Bytes that the client is expected to send within the slow-client grace period, estimated
@@ -53,8 +53,8 @@ impl StripePlanner {
         }
     }
 
-    /// Recomputes the remaining bytes from the source's current `size`, which can shrink: at first,
-    /// a source may know only an upper bound.
+    /// Recomputes the remaining bytes from the source's current `size`. The size can shrink,
+    /// because a source may at first know only an upper bound.
     pub(super) fn update_source_size(&mut self, size: u64) {
         self.remaining_bytes = size.saturating_sub(self.consumed_bytes);
     }
@@ -64,7 +64,7 @@ impl StripePlanner {
         self.consumed_bytes + filled_bytes as u64 == source.size()
     }
 
-    /// Returns the next stripe's geometry, or `None` at the end.
+    /// Returns the next stripe's geometry, or `None` if no data remains.
     pub(super) fn plan_next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
         let max_bytes = if self.must_cut_short_after_evicting(memory) {
             self.bytes_per_grace_period
@@ -91,15 +91,17 @@ impl StripePlanner {
         }
     }
 
-    /// Tries to free memory by evicting the buffers of paused GET requests. Returns whether memory
-    /// is still so scarce that stripes must be cut short. Once the request has `SHORT_STRIPES_MAX`
-    /// short stripes, evicts nothing and returns false.
+    /// Returns whether memory is so scarce that stripes must be cut short. First tries to free
+    /// memory by evicting the buffers of paused GET requests.
+    ///
+    /// Once the request has `SHORT_STRIPES_MAX` short stripes, this evicts nothing and returns
+    /// false.
     fn must_cut_short_after_evicting(&self, memory: &Memory) -> bool {
         self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
     }
 
-    /// Returns false once the client has sent more data. Returns true if the grace period has
-    /// passed and memory is scarce: the partly filled stripe must then end now.
+    /// Waits for more data from the client, and returns whether the stripe must be cut short
+    /// instead. It must be if the grace period has passed and memory is scarce.
     pub(super) async fn wait_for_data_or_end_early(
         &self,
         memory: &Memory,
@@ -120,7 +122,8 @@ impl StripePlanner {
         }
     }
 
-    /// Fills a stripe from the source: completely, or with the bytes that arrive in time.
+    /// Fills a stripe from the source, until the stripe is full or is cut short, or the source
+    /// ends.
     pub(super) async fn fill(
         &mut self,
         memory: &Memory,
@@ -157,8 +160,8 @@ impl StripePlanner {
         Ok(builder)
     }
 
-    /// Records that a stripe received `bytes` of the object in `elapsed`, and updates the rate
-    /// estimate.
+    /// Records that `bytes` of the object were received into a stripe in `elapsed`, and updates the
+    /// estimate of the client's rate.
     pub(super) fn record_received(
         &mut self,
         bytes: usize,

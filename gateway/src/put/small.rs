@@ -22,8 +22,8 @@ impl Gateway {
     ) -> Result<(BodySummary, DurableData), WriteError> {
         let gateway_state = &self.shared;
 
-        // 2. Receive all data into a private buffer, so that a slow client delays only itself. A
-        //    crash leaves nothing.
+        // 2. Receive all data into the object's own buffer, so that a slow client delays only
+        //    itself. A crash leaves nothing.
         trace::with_span(
             "receive",
             gateway_state
@@ -44,20 +44,22 @@ impl Gateway {
         let summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
 
-        // Steps 1 and 3 to 6: pack the data into one stripe with other objects of the same metadata
-        // group that arrived meanwhile, and make the stripe durable. A crash leaves 0 to 14 shards
-        // as garbage, since no manifest references them.
+        // Steps 1 and 3 to 6: pack the data into a stripe, and make the stripe durable. The stripe
+        // is shared with other waiting objects of the same metadata group. A crash leaves 0 to 14
+        // shards as garbage, since no manifest references them.
         let write_future = gateway_state
             .counters
             .fanout
             .measure(self.packer.write(group, small_object).wait());
         let packed_object = trace::with_span("write stripe", write_future).await?;
 
-        // The caller runs step 7: one command checks the precondition, and commits the stripe's
-        // metadata row and this object's manifest. The stripe's other objects commit separately.
-        // The first commit inserts the row, and each commit adds its object's size to the stripe's
-        // live bytes. The bytes of a rejected object remain as garbage. After a crash, each
-        // committed object is complete, and the row exists if any object was committed.
+        // The caller runs step 7, the commit. One command checks the precondition, and commits the
+        // stripe's metadata row and this object's manifest.
+        //
+        // Each object in the stripe commits separately. The first commit inserts the row, and every
+        // commit adds its object's size to the stripe's live bytes. The bytes of a rejected object
+        // remain as garbage. After a crash, each committed object is complete, and the row exists
+        // if any object was committed.
         let PackedObject {
             stripe_ticket: ticket,
             stripe_row: row,

@@ -1,8 +1,9 @@
-//! Coalesces concurrent identical queries.
+//! Coalesces concurrent identical queries. Queries are identical if they have the same key, of type
+//! `K`. `A` is the type of the response.
 //!
-//! The first few callers send their own queries immediately. Callers that arrive while those
-//! queries are in flight share a single follow-up query, which is sent as soon as an earlier query
-//! completes.
+//! The first `IN_FLIGHT_MAX` callers send their own queries immediately. Callers that arrive while
+//! those queries are in flight wait for one *shared query*, which is sent as soon as an earlier
+//! query completes.
 //!
 //! Invariant: a response goes only to callers that arrived before its query was sent, so
 //! linearizable reads stay linearizable.
@@ -40,14 +41,15 @@ struct KeyState<K: Hash + Eq, A> {
     next_query: Option<SharedQuery<K, A>>,
 }
 
-/// The next query to send. It is shared by all callers that arrive until it is sent.
+/// A query that is waiting to be sent. All callers that arrive before it is sent share its
+/// response.
 struct SharedQuery<K: Hash + Eq, A> {
     permit_sender: oneshot::Sender<QueryPermit<K, A>>,
     response_future: SharedResponse<A>,
 }
 
-/// Permission to have one query in flight. Dropping it starts the waiting shared query, if there is
-/// one.
+/// Permission to have one query in flight. When it is dropped, it passes to the waiting shared
+/// query, if there is one.
 struct QueryPermit<K: Hash + Eq, A> {
     coalescer: Arc<Coalescer<K, A>>,
     key: Arc<K>,
@@ -71,8 +73,8 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// Returns the response to a query that was sent after this call started, and whether that
-    /// query was a shared one.
+    /// Returns the response to a query that was sent after this call started. The flag is true if
+    /// that query was shared with other callers.
     pub(super) async fn send_or_join<F, E>(
         self: &Arc<Self>,
         key: K,
@@ -138,8 +140,8 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// Wraps `query` so that it starts once it receives a permit. Any waiting caller can poll it,
-    /// so cancelling one caller does not affect the others.
+    /// Wraps `query` so that it starts once it receives a permit. Any waiting caller can drive the
+    /// query by polling it, so cancelling one caller does not affect the others.
     fn new<E>(query: impl Future<Output = Result<A, E>> + Send + 'static) -> Self {
         let (permit_sender, permit_receiver) = oneshot::channel::<QueryPermit<K, A>>();
         let response_future = async move {
@@ -167,7 +169,7 @@ impl<K: Hash + Eq, A> Drop for QueryPermit<K, A> {
             }
             next_query
         };
-        // Send the permit outside the lock: if all waiters are gone, the permit is dropped
+        // Send the permit outside the lock. If all waiting callers are gone, the permit is dropped
         // immediately, which takes the lock again.
         if let Some(SharedQuery {
             permit_sender,
@@ -193,7 +195,7 @@ mod tests {
 
     type TestCoalescer = Arc<Coalescer<&'static str, u64>>;
 
-    /// A service whose queries each wait for a permit from `gate`, and then return their sequence
+    /// A mock service. Each query waits for a permit from `gate`, and then returns its sequence
     /// number.
     #[derive(Clone)]
     struct MockService {
@@ -276,7 +278,8 @@ mod tests {
         );
     }
 
-    /// With concurrent writers to a register, no read may miss a write that preceded it.
+    /// Each task increments a shared counter (`register`), and then reads it through the coalescer.
+    /// The read must never miss that task's own write.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn responses_are_never_stale() {
         let (coalescer, register) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
@@ -326,8 +329,8 @@ mod tests {
         yield_to_tasks().await;
         let mut waiters: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
-        // Cancel the shared query's first caller before that query starts, and its second caller
-        // while the query is in flight.
+        // Cancel two of the callers that wait for the shared query: one before the query starts,
+        // and one while it is in flight.
         waiters.remove(0).abort();
         initial_callers.iter().for_each(JoinHandle::abort);
         yield_to_tasks().await;

@@ -1,5 +1,6 @@
 //! Request coalescing (single flight): concurrent identical requests share one metadata query and
-//! one read from the nodes, so a thousand readers of an object cost about as much as a few.
+//! one read from the storage nodes. A thousand readers of an object therefore cost about as much as
+//! a few.
 //!
 //! Invariant: one request's cancellation or failure never makes another request fail. If a request
 //! is cancelled, the remaining requests continue the shared work. If a shared attempt fails, each
@@ -24,7 +25,7 @@ use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
 use tenfour_ops::counters::{GatewayCounters, increment};
 use tenfour_types::{MetaGroupId, StripeRow};
 
-/// The coalescing state of a gateway, shared between clones.
+/// A gateway's coalesced queries and reads. Clones share state.
 #[derive(Clone)]
 pub(crate) struct SingleFlight {
     lookup_coalescer: Arc<Coalescer<LookupKey, (VersionedIndexResponse, ReadTicket)>>,

@@ -1,4 +1,5 @@
-//! Coalesces concurrent reads of the same stripe range into one fetch from the nodes.
+//! Coalesces concurrent reads of the same stripe range. They share one `Gather`, which fetches the
+//! shards from the storage nodes. A *reader* is a request that needs the range.
 //!
 //! Stripes are immutable, so a reader can join a read at any time until it ends. Results are not
 //! kept here; later readers use the cache or start a new read.
@@ -26,13 +27,13 @@ pub(super) struct InFlightReads {
 type GatherResult = Result<Vec<Bytes>, GatherError>;
 type ReadFuture = BoxFuture<'static, GatherResult>;
 
-/// A stripe read that may be shared with other readers. Any waiting reader can poll it.
+/// A stripe read that may be shared with other readers. Any waiting reader can drive it by polling.
 pub(crate) struct SharedRead {
     read_future: future::Shared<ReadFuture>,
     started_by_other_reader: bool,
     /// Set if this reader may retry the read after a failure. A shared read can fail for reasons
-    /// that do not apply to this reader. For example, the timeout may have started when another
-    /// reader first awaited the read, long before this one did.
+    /// that do not apply to this reader. For example, the read's timeout starts when any reader
+    /// first awaits it, which may be long before this reader does.
     retry_spec: Option<ReadSpec>,
     has_retried: bool,
     /// When this reader first awaited the read.
@@ -52,9 +53,9 @@ struct ReadSpec {
 impl SharedRead {
     /// Joins an in-flight read of the same range, or creates a new read.
     ///
-    /// If `may_wait_for_resources` is true, a new read starts when it is first awaited. Otherwise
-    /// the read is a read-ahead, and starts now. Returns `None` if a read-ahead would have to wait
-    /// for memory or connections.
+    /// If `may_wait_for_resources` is true, a new read starts when it is first awaited. If it is
+    /// false, the read is a read-ahead and starts now. Returns `None` if a read-ahead would have to
+    /// wait for memory or connections.
     pub(super) async fn start(
         in_flight_reads: &Arc<InFlightReads>,
         gateway_state: &Arc<GatewayState>,
@@ -81,8 +82,8 @@ impl SharedRead {
         }
         let started_gather: Option<Gather> = match may_wait_for_resources {
             true => None,
-            // A read that may not wait is a read-ahead. Skip it while connections to the nodes are
-            // being established. The reader has other data to send in the meantime.
+            // Skip a read-ahead while the stripe's nodes are still being connected. The reader has
+            // other data to send in the meantime.
             false
                 if !gateway_state
                     .nodes
@@ -97,9 +98,9 @@ impl SharedRead {
                 started_gather => started_gather,
             },
         };
-        // Keep the spec of a read-ahead, so that this reader can retry it. Another reader may join
-        // the read-ahead, start its timeout by awaiting it, and then disconnect. The read may then
-        // time out before this reader awaits it.
+        // Let this reader retry a read-ahead, because it can time out before this reader awaits it.
+        // That happens if another reader joins it, starts the timeout by awaiting it, and then
+        // disconnects.
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,
@@ -156,9 +157,8 @@ impl ReadSpec {
             .and_then(WeakShared::upgrade)
     }
 
-    /// Creates a read and registers it, so that other readers can join it. A `Gather` fetches the
-    /// shards from the nodes. If `started_gather` is set, the read continues that one instead of
-    /// starting a new one.
+    /// Creates a read and registers it, so that other readers can join it. If `started_gather` is
+    /// set, the read continues it instead of starting a new `Gather`.
     fn start_and_register(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (gateway_state, registration) = (

@@ -9,15 +9,16 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::{StripeId, StripeRow};
 use tokio::task::yield_now;
 
-/// Bytes of each shard encoded per step; a multiple of the checksum block size. The 14 chunks of
-/// one step together exceed a core's private cache, so the codec uses non-temporal stores, just as
-/// it would for a whole stripe.
+/// Number of bytes of each shard that one step encodes. It is a multiple of the checksum block
+/// size. One step's 14 chunks together exceed a core's private cache, so the codec still uses
+/// non-temporal stores, as it would for a whole stripe.
 const CHUNK_BYTES: usize = 256 << 10;
 
 type StripeChecksums = Box<[BlockSums; TOTAL_SHARDS]>;
 
 impl StripeBuilder {
-    /// Pads the data, and computes parity and all checksums in one pass, yielding between chunks.
+    /// Pads the data, and computes parity and all checksums in one pass. Yields to other tasks
+    /// between chunks.
     pub(crate) async fn encode_yielding(
         self,
         stripe_id: StripeId,

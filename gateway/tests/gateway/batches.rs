@@ -126,8 +126,8 @@ async fn put_objects(client: &Client, objects: &[(String, Vec<u8>)], options: &P
     }
 }
 
-/// Reads `items` into a buffer of `buffer_bytes` bytes. Returns the data or error code of each item,
-/// and the number of bytes that did not fit.
+/// Reads `items` into a buffer of `buffer_bytes` bytes. Returns the data or error code of each
+/// item, and the number of bytes that did not fit in the buffer.
 async fn get_items(
     client: &Client,
     items: &[GetItem],
@@ -332,8 +332,8 @@ async fn each_key_is_authorized_and_audited() {
         .client(Provider::Shm, READER_CREDENTIALS)
         .await;
     let mut items = ["open/a", "closed/b", "open/missing", "closed/b"].map(GetItem::new);
-    // This range is invalid. An `InvalidRange` error would reveal the object's size, so the reader
-    // must get `AccessDenied`.
+    // Request a range beyond the end of the object. The reader must get `AccessDenied`, because
+    // `InvalidRange` would reveal the object's size.
     items[3].range = Range::From(100, None);
     let denied = || item_error("AccessDenied");
     assert_eq!(

@@ -97,8 +97,9 @@ impl EncryptionFixture {
             .unwrap()
     }
 
-    /// Returns a snapshot of a GET response (headers and body hash) without the encryption header.
-    /// Also returns whether that header was present.
+    /// Sends a GET request, and returns a snapshot of the response: its headers and a hash of its
+    /// body. The encryption header is left out of the snapshot; the returned flag says whether it
+    /// was present.
     async fn snapshot_get_response(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
             .send_ok(
@@ -367,8 +368,8 @@ async fn tags_set_during_encryption_are_preserved() {
     fixture
         .put("/bucket/k", pseudo_random_bytes(1, 1 << 20))
         .await;
-    // Slow down shard writes, so that the tagging request, which writes no shards, completes during
-    // the encryption.
+    // Slow down shard writes, so that the tagging request completes while the object is being
+    // encrypted. Tagging writes no shards, so it is not delayed.
     (0..14).for_each(|node_id| {
         fixture
             .cluster
@@ -408,8 +409,8 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
         .await
         .unwrap();
     let opened_object = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
-    // A reader sends this query when it needs more of the object's segments (the locations of its
-    // data in stripes), or when it resumes after a pause.
+    // A segment is the location of part of the object's data in a stripe. A reader queries the
+    // segments when it needs more of them, or when it resumes after a pause.
     let query_segments = async || {
         let (version, range) = (opened_object.manifest.version, (0, u64::MAX));
         let make_query = |bucket: &AuthorizedBucket| {

@@ -54,14 +54,14 @@ impl EventProducer {
     }
 }
 
-/// State of a mock NATS server. By default, the client may publish to the subject `events`, and may
+/// State of a mock NATS server. By default, the client may publish to the subject `events`, but may
 /// not subscribe.
 #[derive(Default)]
 struct MockNats {
     denies_publish: bool,
     allows_subscribe: bool,
-    /// The acknowledgement sent for each publish that has a reply subject, which is how JetStream
-    /// clients publish.
+    /// The acknowledgement that the server sends for each JetStream publish. A JetStream publish is
+    /// one with a reply subject.
     jetstream_ack: &'static str,
     published_payloads: Vec<String>,
     /// Incrementing this marks all existing connections as stale. The server closes a stale
@@ -303,7 +303,8 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
     }
 }
 
-/// Starts two brokers. The first one leads the topic's only partition.
+/// Starts two mock brokers, and returns their state, their ports and a producer. The first broker
+/// leads the topic's only partition.
 async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], EventProducer) {
     let state = SharedState::<MockKafka>::default();
     let addresses = [
@@ -329,8 +330,8 @@ async fn throttled_produce_request_is_not_resent_and_delays_the_next_one() {
     assert!(started_at.elapsed() >= Duration::from_millis(300));
     let batches = kafka.lock().produced_batches.clone();
     assert_eq!(batches.len(), 2);
-    // A record ends with the key and the value, each preceded by its zigzag-encoded length, and
-    // then a header count of zero.
+    // A Kafka record ends with the key, the value, and a header count of zero. The key and the
+    // value are each preceded by their zigzag-encoded length.
     assert!(
         batches[0].1.ends_with(b"\x0afirst\x0afirst\0") && batches[1].1.ends_with(b"\x0csecond\0")
     );

@@ -231,7 +231,7 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
         &*cluster.push_latest_map_to_nodes().await,
         3
     ));
-    // The state may be draining or already drained, since the node holds no data.
+    // The node holds no data, so its state may be either draining or already drained.
     assert_ne!(
         get_admin_json(address, ROOT_CREDENTIALS, "cluster").await["nodes"][3]["state"],
         "up"
@@ -278,7 +278,7 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         if response.status == StatusCode::OK {
             break serde_json::from_str::<Value>(&response.text()).unwrap();
         }
-        // Retry: a new cluster has not finished its first usage count yet.
+        // Retry until the new cluster has finished its first usage count.
         assert!(started_at.elapsed() < POLL_TIMEOUT, "{}", response.text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
@@ -302,8 +302,7 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
     let traffic = get_admin_json(address, ROOT_CREDENTIALS, "traffic").await;
     assert_eq!(traffic["counters"]["puts"], 1, "{traffic}");
     assert!(traffic["uptime_seconds"].as_f64().unwrap() > 0.0 && traffic["gateway"].is_string());
-    // Poll: the gateway counts a request only after it has sent the response, so the counter may
-    // lag behind the client.
+    // Poll, because the gateway counts a request only after it has sent the response.
     let put_stats = loop {
         let traffic = get_admin_json(address, ROOT_CREDENTIALS, "traffic").await;
         let request_stats = traffic["requests"].as_array().unwrap();

@@ -1,5 +1,5 @@
-//! Tests that the audit log names every object that a request touches. Also tests that a request
-//! that needs several permissions is logged under the IAM action of the operation itself.
+//! Tests that the audit log names every object that a request touches. If a request needs several
+//! permissions, the log must show the IAM action of the operation itself.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -38,7 +38,8 @@ impl AuditedServer {
         audited_server
     }
 
-    /// Sends a request, and waits until the audit log has `line_count` lines for it.
+    /// Sends a request, waits until the audit log has `line_count` lines for it, and returns those
+    /// lines.
     async fn send_and_read_audit_lines(
         &self,
         request: TestRequest,

@@ -1,5 +1,6 @@
-//! S3 compatibility tests against a real cluster. They cover requests as real clients send them,
-//! and every header and XML element in botocore's description of the S3 API (its service model).
+//! S3 compatibility tests against a real cluster. They check requests in the form in which real
+//! clients send them. They also check every header and XML element in botocore's description of the
+//! S3 API (its service model).
 
 use crate::support::front::bind_http;
 use crate::support::harness::Cluster;
@@ -16,8 +17,8 @@ use tenfour_s3::{HttpConfig, SigV2};
 /// A region other than us-east-1, so that clients have to discover it.
 const REGION: &str = "eu-test-1";
 
-/// Runs a Python test script once for each filter, which is passed as `--only`. Splitting the
-/// checks this way keeps each run short.
+/// Runs a Python test script once for each filter, passing the filter as `--only`. Using several
+/// filters keeps each run short.
 async fn run_script_against_cluster(script_name: &str, test_filters: &[&str]) {
     if !scripts::python_has_modules("boto3") {
         return;

@@ -1,5 +1,5 @@
-//! Tests the web console's listener: sign-in, and the content security policies of the console's
-//! pages and of stored objects.
+//! Tests the web console's listener. Covers sign-in, and the content security policies that are
+//! sent with console pages and with stored objects.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::model::Model;
@@ -202,8 +202,8 @@ async fn stored_html_is_sandboxed() {
     );
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image"))
         .await;
-    // The console's listener must not treat the first label of its host name as a virtual-hosted
-    // bucket name.
+    // The console's listener does not support virtual-hosted-style requests, so `photos` in its
+    // host name must not be taken as a bucket name.
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001"))
         .await;
     server.stop().await;
@@ -253,7 +253,7 @@ async fn audit_endpoint_lists_recent_requests_only_with_permission() {
     server.stop().await;
 }
 
-/// An OpenID Connect provider that records token requests, and accepts all of them.
+/// A mock OpenID Connect provider that records token requests, and accepts all of them.
 #[derive(Default)]
 struct MockIdentityProvider {
     url: String,
@@ -368,8 +368,9 @@ async fn sign_in_works_with_identity_provider() {
         .unwrap()
         .clone_from(&authorization_params["nonce"]);
 
-    // A callback must fail if it reports an error, or if its cookie, state or issuer does not match
-    // the sign-in attempt. In those cases the console must not request a token.
+    // The provider redirects the browser to a callback URL. The callback must fail if it carries an
+    // error, or if its cookie, state or issuer does not match the sign-in attempt. In those cases
+    // the console must not request a token.
     let callback_path = format!(
         "/-/console/sign-in/done?code=c0de&state={}",
         authorization_params["state"]

@@ -30,8 +30,8 @@ const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
-/// The `KEY_*` constants are keyring entries (JSON documents) for the default KMS key, one for each
-/// state of the key.
+/// The `KEY_*` constants are the JSON documents that describe the default KMS key in each of its
+/// states. A restricted key can be used only with explicit permission from a policy.
 const KEY_ENABLED: &str = r#"{"id":"default"}"#;
 const KEY_DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
@@ -100,7 +100,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
     gateway.shutdown().await;
 }
 
-/// Sets Alice's policy to allow only `actions` on the KMS key `orders`.
+/// Replaces Alice's IAM policy with one that allows only `actions` on the KMS key `orders`.
 async fn set_alices_kms_actions(address: SocketAddr, actions: &[&str]) {
     let resource = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let statement = json!({ "Effect": "Allow", "Action": actions, "Resource": resource });
@@ -289,8 +289,8 @@ async fn prepare_one_part_upload(address: SocketAddr) -> TestRequest {
     build_complete_request(&path, &part_response)
 }
 
-/// Replaces the default KMS key's keyring entry. The server sees the change at its next
-/// configuration refresh.
+/// Replaces the JSON document that describes the default KMS key. The server sees the change at its
+/// next configuration refresh.
 fn set_default_key_document(model: &Model, key_document: &str) {
     model.update_config(|config| {
         let documents = &mut Arc::make_mut(&mut config.identities).documents;
@@ -382,8 +382,8 @@ async fn upload_cannot_complete_while_its_kms_key_is_unusable() {
             "{expected_code}"
         );
     };
-    // The gateway's cached configuration still has the key enabled, but the commit is rejected
-    // because the configuration has changed.
+    // The gateway's cached configuration still shows the key as enabled, so the request passes the
+    // gateway's check. The commit is then rejected, because the cached configuration is stale.
     set_default_key_document(&model_server.model, KEY_DISABLED);
     assert_completion_rejected(503, "ServiceUnavailable").await;
     for (key_document, expected_status, expected_code) in [

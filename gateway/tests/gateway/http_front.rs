@@ -1,6 +1,5 @@
 //! Tests the HTTP front end against the in-memory `Model` backend, with requests that the tests
-//! sign themselves. Covers the requests that the front end must reject, and how it handles
-//! misbehaving clients and unreadable objects.
+//! sign themselves. Covers invalid requests, misbehaving clients and unreadable objects.
 
 use crate::support::client::{TestRequest, post_form_request, send};
 use crate::support::model::{COMPLETES_BEFORE_ABORT_SUFFIX, Model, READ_FAILS_SUFFIX};
@@ -366,9 +365,9 @@ async fn bucket_delete_stops_aborting_uploads_once_one_completes() {
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
     let server = start_server_with_bucket().await;
-    // To skip a common prefix, the listing resumes from an internal key marker that is meant to
-    // sort after all keys with that prefix. The third key, which ends in two U+10FFFF characters,
-    // sorts after that marker. The listing must still terminate.
+    // To skip a common prefix, the listing resumes after an internal key that is meant to sort
+    // after every key with that prefix. The third key here ends in two U+10FFFF characters, so it
+    // sorts even later. The listing must still terminate.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
         let create_response = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
@@ -644,8 +643,8 @@ async fn only_subdomains_of_configured_domain_are_treated_as_buckets() {
             "{host}"
         );
     }
-    // If the host name contains a bucket, a signed request for the health path is treated as a
-    // request for an object.
+    // With a bucket in the host name, the health path is an object key for a signed request. An
+    // unsigned request still gets the health check.
     assert_eq!(
         send_to_host("GET", bucket_host, HEALTH_PATH).await.code(),
         "NoSuchKey"
@@ -801,8 +800,8 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
         .await;
     let error_code =
         |method, path: &str, credentials: (&str, &str)| {
-            // Give object requests a body, because an empty PUT would be sent without `Content-Length`
-            // and fail for that reason.
+            // Give object requests a body. An empty PUT would be sent without `Content-Length`, and
+            // would fail for that reason instead.
             let request = TestRequest::new(method, path, credentials)
                 .body(if path.ends_with("/k") { "x" } else { "" });
             let address = server.address;
@@ -963,8 +962,8 @@ fn crc32_base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode((value as u32).to_be_bytes())
 }
 
-/// Whether boto3 is installed. `./check` installs it; without it, the tests that need it are
-/// skipped.
+/// Whether boto3 is installed. Tests that need it are skipped without it. The `./check` script
+/// installs it.
 pub fn has_boto3() -> bool {
     Command::new("python3")
         .args(["-c", "import boto3"])

@@ -189,8 +189,8 @@ async fn other_hosts_use_path_style() {
             StatusCode::NO_CONTENT
         );
     }
-    // A virtual-hosted-style listing of a bucket that does not exist must fail. It must not be
-    // misread as ListBuckets, whose response would look like an empty listing.
+    // A virtual-hosted-style listing of a bucket that does not exist must fail. If it were misread
+    // as ListBuckets, the client would take the response for an empty bucket.
     let list_response = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
     assert_eq!(
         list_response.code(),
@@ -298,7 +298,8 @@ async fn bucket_is_taken_from_subdomain() {
             "{host}"
         );
     }
-    // A request with curl's default content type must not be mistaken for an IAM call.
+    // curl's default content type is the one that IAM calls use. An S3 request with that type must
+    // not be mistaken for an IAM call.
     send_to_host(&server, bucket_host, "PUT", "/k", b"x").await;
     let delete_request = TestRequest::new("POST", "/?delete", ALICE).header("host", bucket_host);
     let delete_request = delete_request.header("content-type", "application/x-www-form-urlencoded");
@@ -383,8 +384,8 @@ async fn bucket_named_like_gateway_host_can_be_deleted_but_not_created_through_t
             .status,
         StatusCode::OK
     );
-    // A bucket named `gw1` makes `gw1.store.lan` look like a virtual-hosted-style host name.
-    // Creating the bucket through that host was rejected above, but it can still be created through
+    // A bucket named `gw1` makes `gw1.store.lan` look like a virtual-hosted-style host name. That
+    // is why creating it through that host was rejected above. It can still be created through
     // another of the gateway's host names.
     assert_eq!(
         send_to_host(&server, "localhost:9000", "PUT", "/gw1", b"")

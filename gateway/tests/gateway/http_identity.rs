@@ -47,7 +47,8 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
     cluster
         .run_command(ClusterCommand::ChangeIdentities { change })
         .await;
-    // Wait for the cluster's first usage count; user quotas are not enforced before it completes.
+    // Wait until the cluster has counted its usage for the first time. User quotas are not enforced
+    // before then.
     let bucket_id = gateway
         .metadata()
         .config()

@@ -1,5 +1,5 @@
-//! Tests requests that Amazon S3 accepts but s3s (the front end's S3 library) cannot parse. The
-//! front end must normalize them.
+//! Tests requests that Amazon S3 accepts, but that the front end's S3 library (s3s) cannot parse.
+//! The front end must normalize them first.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::rdma_front::eventually;
@@ -211,8 +211,8 @@ async fn copy_with_normalized_date_header_respects_concurrency_limit() {
     let copy_with_nonstandard_date = copy_request("/photos/odd")
         .header("x-amz-copy-source-if-modified-since", NONSTANDARD_DATES[0]);
     copy_tasks.spawn(async move { copy_with_nonstandard_date.send(address).await });
-    // Give the fifth copy time to run: if it bypassed the limit, it would finish before these
-    // requests do.
+    // Send other requests to give the fifth copy time to run. If it bypassed the limit, it would
+    // finish before they do.
     for _ in 0..30 {
         send_ok(&server, TestRequest::new("HEAD", "/photos/k", ALICE)).await;
     }

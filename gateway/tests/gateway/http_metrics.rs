@@ -34,7 +34,7 @@ fn put_request(path: &str, body: &str) -> TestRequest {
         .body(body)
 }
 
-/// Returns the number of requests with this operation and status class.
+/// Returns the number of requests with this operation and status class, such as `2xx`.
 fn request_count(metrics: &RequestMetrics, operation: &str, status_class: &str) -> u64 {
     let matching_histograms = metrics.requests.iter().filter(|histogram| {
         (&*histogram.operation, &*histogram.status) == (operation, status_class)

@@ -21,8 +21,8 @@ use tenfour_s3::HttpConfig;
 use tenfour_types::native::Precondition;
 use tenfour_types::{BucketName, Headers, Level};
 
-/// Stores a bucket policy that denies an action on the bucket's objects. This function skips
-/// validation, so that tests can store the invalid policies that earlier releases accepted.
+/// Stores a bucket policy that denies `action` on the bucket's objects. The policy is not
+/// validated, so that tests can store invalid policies that earlier releases accepted.
 async fn set_deny_policy(
     model: &Model,
     bucket: &str,

@@ -1,5 +1,5 @@
-//! Tests which client address the policies and the audit log see when requests come through a load
-//! balancer.
+//! Tests requests that come through a load balancer: policies and the audit log must see the right
+//! client address.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -16,8 +16,8 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"Bool": {"aws:SecureTransport": "false"}}},
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"NotIpAddress": {"aws:SourceIp": "203.0.113.0/24"}}}]}"#;
 
-/// Sends one GET for each set of forwarding headers. Returns each response's status, and each GET's
-/// source address in the audit log.
+/// Sends one GET for each set of forwarding headers. Returns the statuses of the responses, and the
+/// source addresses that the audit log recorded for the GETs.
 async fn send_gets_via_proxies(
     proxies: TrustedProxies,
     forwarding_header_sets: &[&[(&str, &str)]],
@@ -102,9 +102,9 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         source_addresses,
         ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]
     );
-    // First case: the proxy is not configured as terminating TLS, so the request counts as
-    // insecure. Second case: the peer is not a trusted proxy, so its forwarding headers are
-    // ignored.
+    // Both of the following requests are denied. In the first, the proxy is not configured as
+    // terminating TLS, so the request counts as insecure. In the second, the peer is not a trusted
+    // proxy, so its forwarding headers are ignored.
     let (statuses, source_addresses) = send_gets_via_proxies(
         TrustedProxies::new(&["127.0.0.1"], false).unwrap(),
         &forwarding_header_sets[..1],

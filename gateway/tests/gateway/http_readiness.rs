@@ -12,7 +12,7 @@ use std::time::Duration;
 use tenfour_s3::{HEALTH_PATH, HttpConfig, ListenSocket, READY_PATH};
 use tokio::time::{Instant, sleep};
 
-/// Time limit for a readiness change; long enough for slow machines.
+/// Time limit for the readiness probe to report a change. It allows for slow machines.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn loopback_config() -> HttpConfig {

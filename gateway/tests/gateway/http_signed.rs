@@ -375,8 +375,8 @@ async fn form_response_has_object_location() {
     server.stop().await;
 }
 
-/// Writes a self-signed certificate and its key. As with `openssl req -x509`, the certificate is
-/// marked as a CA.
+/// Writes a self-signed certificate and its key to `dir`. The certificate is marked as a CA, like
+/// those from `openssl req -x509`.
 fn write_certificate(dir: &std::path::Path) -> TlsFiles {
     let key_pair = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();

@@ -16,8 +16,8 @@ async fn start_server_with_bucket() -> ModelServer {
     server
 }
 
-/// Starts a server with a bucket-wide lifecycle rule. The rule's id contains characters that are
-/// invalid in HTTP headers.
+/// Starts a server whose bucket has one lifecycle rule, with the action `action_xml`. The rule's id
+/// contains characters that are invalid in HTTP headers.
 async fn start_server_with_lifecycle(action_xml: &str) -> ModelServer {
     let server = start_server_with_bucket().await;
     let rule_xml = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action_xml}");

@@ -105,8 +105,8 @@ async fn versioning_matches_s3_for_boto3() {
 }
 
 /// Gateways cache bucket settings, and learn of a change only from their next metadata response.
-/// Each check below uses a new bucket, so that the second gateway still has that bucket cached as
-/// unversioned.
+/// Here, the first gateway enables versioning while the second still has the bucket cached as
+/// unversioned. Each check needs a new bucket, because its first request refreshes that cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_work_with_stale_settings() {
     let cluster = Cluster::start(14, 1).await;

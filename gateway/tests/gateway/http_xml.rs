@@ -260,7 +260,8 @@ async fn xml_is_parsed_like_s3() {
     );
     assert_eq!(server.model.object_and_upload_counts(), (0, 0));
 
-    // Even if a key cannot be represented in XML 1.0, all responses must be well-formed.
+    // The key below contains U+0001, which XML 1.0 cannot represent. Responses must still be
+    // well-formed, so they omit the `Key` element.
     let create_response = send_ok(
         &server,
         TestRequest::new("POST", "/photos/a%01?uploads", ALICE),
@@ -451,8 +452,8 @@ async fn checksums_of_all_kinds_are_verified() {
             "BadDigest",
             "{algorithm}"
         );
-        // CopyObject, CompleteMultipartUpload and CreateMultipartUpload carry no object data. The
-        // gateway cannot verify this checksum header for them, so it must reject them.
+        // CopyObject, CompleteMultipartUpload and CreateMultipartUpload carry no object data, so
+        // the gateway has nothing to verify this checksum against. It must reject such requests.
         let copy_request =
             TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
         let complete_request = TestRequest::new(

@@ -1,5 +1,8 @@
-//! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with the
-//! length of a day set to a few seconds.
+//! Tests lifecycle expiration against a real gateway, storage nodes and metadata replicas. A
+//! lifecycle day is shortened to a few seconds.
+//!
+//! Rules are evaluated against the cluster time, a clock that is stored in the metadata service.
+//! Once a day, a gateway scans each metadata group for expired objects.
 
 use crate::http_front::{has_boto3, stdout_and_stderr};
 use crate::support::front::bind_http;

@@ -229,7 +229,7 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .delete_object("photos", "a", &Precondition::None)
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
-    // With `retry.overwrite`, an unconditional PUT is retried.
+    // If the client opts in with `retry.overwrite`, an unconditional PUT is retried.
     config.retry.overwrite = true;
     let overwrite_client = Client::connect(config).await.unwrap();
     let body = overwrite_client.buffer(100).await.unwrap().freeze();

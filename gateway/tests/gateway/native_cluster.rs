@@ -230,7 +230,8 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
 }
 
 /// Transfers must work with caller-provided buffers, even if the objects are far larger than the
-/// client's buffer pool. Over shared memory and TCP, the bytes are copied through that pool.
+/// client's buffer pool. The shared memory and TCP transports cannot use such buffers directly, so
+/// they copy the data through the pool.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_provided_buffers_work_with_a_small_client_pool() {
     let fixture = ClusterFixture::start().await;
@@ -1111,8 +1112,9 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     fixture.stop().await;
 }
 
-/// Run these tests in a virtual machine with an RDMA device: `tools/with-rxe --
-/// target/release/deps/gateway-… --ignored verbs::`.
+/// Run these tests in a virtual machine with an RDMA device:
+///
+/// `tools/with-rxe -- target/release/deps/gateway-… --ignored verbs::`
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

@@ -122,8 +122,8 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             b"hello"
         );
 
-        // Cover each way of storing an object: sent inline with the request, packed into a stripe
-        // with other objects, and written to a stripe of its own. Then store a multipart object.
+        // The sizes cover each way of storing an object: sent inline with the request, packed into
+        // a stripe with other objects, and written to a stripe of its own.
         for length in [0, 1000, 70_000, 1 << 20] {
             let body = buffer_with(&client, &bytes[..length]).await;
             client
@@ -353,7 +353,8 @@ async fn customer_key_requires_encrypted_connection() {
     rdma_server.stop().await;
 }
 
-/// Sets a bucket policy that denies all object actions under `condition`.
+/// Sets a bucket policy that denies all object actions if the IAM `Condition` block `condition`
+/// matches.
 async fn set_deny_policy(model: &Model, condition: Value) {
     let statement = json!({
         "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::photos/*", "Condition": condition,

@@ -1,9 +1,10 @@
 //! Tests direct reads, in which storage nodes write object data straight into the client's buffer.
 //! The gateway, the nodes and a metadata replica run in this process.
 //!
-//! If a node does not deliver its chunk within the hedge delay, the gateway sends that chunk
-//! itself. This can happen on a loaded machine. The tests therefore default to a very long hedge
-//! delay, and repeat any read whose byte counters must match exactly.
+//! Each node delivers a chunk, which is a byte range of one shard. If a chunk does not arrive
+//! within a time limit (the hedge delay), the gateway sends it instead. A loaded machine can cause
+//! such delays. The tests therefore default to a very long hedge delay, and retry any read whose
+//! byte counts they check exactly.
 
 use crate::native_cluster::buffer_with;
 use crate::support::harness::{Cluster, pseudo_random_bytes, put};
@@ -27,7 +28,8 @@ use tenfour_types::{DiskId, Wire as _};
 use tokio::time::{sleep, timeout};
 
 const MIB: usize = 1 << 20;
-/// Fills two stripes and part of a third. The last shard of the third stripe is padded.
+/// An object of this size fills two stripes and part of a third. The last shard of the third stripe
+/// is padded.
 const OBJECT_BYTES: usize = 21 * MIB + 12_345;
 const UNWRITTEN_BYTE: u8 = 0xa5;
 
@@ -127,8 +129,8 @@ impl DirectReadFixture {
         self.read_and_verify(client, key, 0, OBJECT_BYTES).await.1
     }
 
-    /// Reads the whole object, and returns whether the gateway chose a direct read, even if it then
-    /// had to send some chunks itself.
+    /// Reads the whole object, and returns whether the gateway chose a direct read. The result is
+    /// true even if the gateway then had to send some chunks itself.
     async fn starts_direct_read(&self, client: &Client, key: &str) -> bool {
         let direct_read_counter = &self.gateway.counters().direct_reads;
         let count_before = load_counter(direct_read_counter);
@@ -208,7 +210,7 @@ async fn assert_nodes_deliver_all_ranges(fixture: &DirectReadFixture, provider: 
 }
 
 /// Asserts that a slow node cannot write to the client's buffer after the GET has returned. The
-/// node's disk is delayed until after the gateway has given up on the node.
+/// node's disk read is delayed, so that it finishes after the gateway has given up on the node.
 async fn assert_late_node_cannot_write(fixture: &DirectReadFixture, provider: Provider) {
     let (client, late_node_id) = (
         fixture.connect_client(provider).await,
@@ -237,8 +239,8 @@ fn use_short_hedge_delays(config: &mut GatewayConfig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_deliver_exactly_the_requested_bytes() {
-    // `window_bytes` limits the bytes that nodes may have in flight to one client. The second value
-    // is not a multiple of the shard size, so some shards are split between two windows.
+    // `window_bytes` limits the bytes that nodes may have in flight to one client. 1,500,000 is not
+    // a multiple of the shard size, so some shards are split between two windows.
     for (node_count, window_bytes) in [(14, 32 << 20), (3, 1_500_000)] {
         let configure =
             |config: &mut GatewayConfig| config.direct_reads.window_bytes = window_bytes;

@@ -41,8 +41,9 @@ async fn data_and_object_names_are_encrypted_on_the_wire() {
         ))
         .await
         .unwrap();
-        // The client writes the small PUT's data into a request slot (a buffer in the gateway's
-        // memory). The gateway fetches the large one from the client's memory with an RDMA READ.
+        // The two sizes take different paths. For the small PUT, the client writes the data into a
+        // request slot, which is a buffer in the gateway's memory. For the large PUT, the gateway
+        // fetches the data from the client's memory with an RDMA READ.
         for size in [2_000, data.len()] {
             put_bytes(&client, object_key, &data[..size]).await.unwrap();
             let destination_buffer = client.buffer(size).await.unwrap();
@@ -114,7 +115,8 @@ async fn encrypted_one_sided_writes_round_trip() {
         ))
         .await
         .unwrap();
-        // Cover inline and chunked transfers.
+        // The small lengths are sent inline with the request. The large ones are transferred in
+        // chunks.
         for length in [0, 1, 10_000, 70_000, bytes.len()] {
             let object_key = format!("{provider}-{length}");
             put_bytes(&client, &object_key, &bytes[..length])
@@ -219,9 +221,9 @@ async fn either_side_can_require_encryption() {
     rdma_server.stop().await;
 }
 
-/// Starts a man-in-the-middle proxy. The handshake key for client connections is public, so the
-/// proxy can accept an encrypted connection from the client, open another to the gateway, and relay
-/// messages between them.
+/// Starts a man-in-the-middle proxy that relays messages between a client and the gateway. The
+/// proxy can complete the transport handshake with each side, even with encryption, because the
+/// handshake key for client connections is public.
 async fn start_reencrypting_proxy(
     gateway_endpoint: Endpoint,
     encryption: WireEncryption,

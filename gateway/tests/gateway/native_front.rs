@@ -1,5 +1,12 @@
 //! Tests logins, framing and memory safety of S3 over RDMA, against the in-memory `Model` backend.
 //! Low-level test clients (`RawClient`) deliberately violate the protocol.
+//!
+//! A PUT transfers its body in one of three modes:
+//!
+//! - Inline: the client writes the request and its body into a request slot, which is a buffer in
+//!   the gateway's memory.
+//! - Push: the gateway grants a buffer for each chunk of the body, and the client writes into it.
+//! - Pull: the gateway reads the body from the client's memory.
 
 use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
@@ -77,8 +84,8 @@ fn head_operation() -> Operation {
     Operation::Head(Read::default())
 }
 
-/// Builds what a client writes into a request slot (a buffer in the gateway's memory) for an inline
-/// PUT: frame header, message and body.
+/// Builds the bytes that a client writes into a request slot for an inline PUT: frame header,
+/// message and body.
 fn build_slot_contents(
     raw_client: &mut RawClient,
     request_id: u32,
@@ -339,8 +346,8 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
             request: request("k", head_operation()),
         });
         raw_client.assert_frame_causes_disconnect(frame).await;
-        // A frame with a trailing byte, and a correctly signed frame whose message cannot be
-        // decoded.
+        // Two cases: a frame with a trailing byte, then a correctly signed frame whose message
+        // cannot be decoded.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut frame = raw_client.build_frame(&ToGateway::Request {
             id: 1,
@@ -417,8 +424,8 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     .await;
     for provider in PROVIDERS {
         let endpoint = rdma_server.endpoint(provider);
-        // Exceed the limit on concurrent requests, with push-mode PUTs that stay pending because
-        // their data is never written.
+        // Exceed the limit on concurrent requests. These push-mode PUTs stay pending, because the
+        // client never writes their data.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for request_id in 0..=REQUESTS_MAX as u32 {
             let frame = raw_client.build_frame(&ToGateway::Request {
@@ -477,8 +484,8 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             "the old grant should be revoked"
         );
         raw_client.assert_disconnected().await;
-        // Send an RDMA WRITE whose immediate value names a nonexistent request slot. Then, on a new
-        // connection, write a request with a truncated body into a slot.
+        // Send an RDMA WRITE whose immediate value is the index of a nonexistent request slot.
+        // Then, on a new connection, write a request with a truncated body into a slot.
         let raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let zeroed_buffer = raw_client.copy_to_registered_buffer(&[0; 64]).await;
         let _ = raw_client
@@ -855,7 +862,8 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             "{reply:?}"
         );
         // Send an inline PUT, but leave its declared body unwritten. The gateway processes a slot
-        // only after an RDMA WRITE with immediate, so aim that WRITE at the slot's unused end.
+        // only after an RDMA WRITE with immediate. Send that WRITE to the unused end of the slot,
+        // so that it does not touch the body.
         let slot_region = raw_client.welcome.slots[0].remote;
         let slot_contents = build_slot_contents(
             &mut raw_client,
@@ -1169,8 +1177,9 @@ async fn no_memory_leaks_after_a_thousand_connections() {
     assert_no_memory_leak(&PROVIDERS, 500).await;
 }
 
-/// Run these tests in a virtual machine with an RDMA device: `tools/with-rxe --
-/// target/release/deps/gateway-… --ignored verbs::`.
+/// Run these tests in a virtual machine with an RDMA device:
+///
+/// `tools/with-rxe -- target/release/deps/gateway-… --ignored verbs::`
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

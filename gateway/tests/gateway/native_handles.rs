@@ -1,6 +1,9 @@
 //! Tests the native client's object handles, against an in-process cluster. A handle pins one
-//! version of an object for repeated reads. For one-sided reads, the gateway loads a copy of the
-//! object into its memory, and the client reads that copy without sending requests.
+//! version of an object, so that the version stays readable after an overwrite or a delete.
+//!
+//! A handle may use one-sided reads, which need no requests to the gateway. For these, the gateway
+//! loads a copy of the object into its memory. The client maps that copy, or reads it with RDMA
+//! READs.
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
@@ -323,7 +326,7 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         .await;
     let condition_json = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
     fixture.allow_alice_to_read("*", condition_json).await;
-    // Open more handles than the gateway's background permission check can cover in a second.
+    // Open more handles than the gateway can recheck for permission in one second.
     let (keys, options) = (vec!["revoked"; 4000], OpenOptions::default());
     let open_results = client.open_many("bucket", &keys, &options).await;
     let mut handles: Vec<_> = open_results.into_iter().map(Result::unwrap).collect();
@@ -411,8 +414,8 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         [Some("NoSuchKey"), None, Some("TooManyHandles")]
     );
 
-    // The gateway has no memory for both in-memory copies. It evicts the root user's copy, which is
-    // larger, to load Alice's.
+    // The gateway's one-sided memory cannot hold copies of both objects. To load the small object
+    // for Alice, it evicts the root user's copy of the large one.
     let alice_client = fixture
         .server
         .client(Provider::Shm, ALICE_CREDENTIALS)
@@ -495,8 +498,8 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
     fixture.put_pattern("key", 4, 5000).await;
     client.disconnect().await;
     assert_handle_reads_content(&handle, &content).await;
-    // Alice may read only current versions, so she cannot reopen her replaced version after a
-    // disconnect.
+    // A disconnect releases Alice's handle. She cannot reopen it, because its version has been
+    // replaced and she may read only current versions.
     alice_client.disconnect().await;
     assert_eq!(read_error_code(&alices_handle).await, "StaleHandle");
 
@@ -512,7 +515,8 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
     assert_eq!(handle.mode(), ReadMode::Request);
     assert_handle_reads_content(&handle, &content).await;
 
-    // A delete with a handle subresource must be rejected, not treated as a delete of the object.
+    // The native protocol selects handle operations with a suffix on the bucket name. A delete with
+    // such a suffix must be rejected, not treated as a delete of the object.
     for bucket_with_subresource in ["bucket?handle=1", "bucket?open"] {
         let result = client
             .delete_object(bucket_with_subresource, "key", &Precondition::None)

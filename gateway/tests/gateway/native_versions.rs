@@ -30,7 +30,8 @@ fn error_code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     result.unwrap_err().code().unwrap_or_default().to_owned()
 }
 
-/// Lists all versions in pages of `page_size`, as (key, version id, is latest, is delete marker).
+/// Lists all versions under `prefix`, in pages of `page_size`. Each tuple holds the key, the
+/// version id, whether the version is the latest, and whether it is a delete marker.
 async fn list_all_version_pages(
     client: &Client,
     prefix: &str,

@@ -1,8 +1,8 @@
 //! A GPU's primary CUDA context, which the whole process shares, and the kernels loaded into it.
 //!
-//! The kernels are bundled as PTX, which supports compute capability 8.0 (sm_80) and later. If the
-//! driver rejects the PTX, the CUDA source is compiled at run time, provided that NVRTC is
-//! installed.
+//! The kernels are bundled as PTX, NVIDIA's portable assembly language, for compute capability 8.0
+//! (sm_80) and later. If the driver rejects the PTX, the CUDA source is compiled at run time
+//! instead. That requires NVRTC, NVIDIA's run-time compiler.
 //!
 //! Invariant: a context outlives everything that was created in it.
 
@@ -16,7 +16,7 @@ use cudarc::nvrtc::{CompileOptions, compile_ptx_with_opts};
 use super::DriverResultExt;
 use crate::device::DeviceError;
 
-/// A device, and its primary context.
+/// A GPU and its primary CUDA context.
 #[derive(Debug)]
 pub(crate) struct CudaContext {
     pub(super) device: sys::CUdevice,
@@ -42,7 +42,7 @@ impl CudaContext {
     }
 
     /// Makes the context current on the calling thread, and does not restore the previous one. Call
-    /// this only on threads that this crate created; other threads use `enter_scoped`.
+    /// this only on threads that this crate created. On other threads, use `enter_scoped`.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         // SAFETY: the context is retained for the lifetime of `self`.
         unsafe { result::ctx::set_current(self.handle) }.with_call_name("cuCtxSetCurrent")
@@ -64,8 +64,8 @@ impl CudaContext {
             .with_call_name("cuDeviceGetAttribute")
     }
 
-    /// Whether memory that belongs to the given context can be used in this context. Memory from a
-    /// CUDA memory pool has a null context, and is always accepted.
+    /// Whether memory that was allocated in `memory_context` can be used in this context. Memory
+    /// from a CUDA memory pool has a null context, and is always accepted.
     pub(super) fn matches(&self, memory_context: sys::CUcontext) -> bool {
         memory_context.is_null() || memory_context == self.handle
     }
@@ -132,8 +132,8 @@ impl Drop for LoadedModule {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
-        // SAFETY: the module was loaded in `new`. No function handle outlives it, because every
-        // holder of such a handle also holds the module.
+        // SAFETY: the module was loaded in `new`. No handle from `find_function` outlives the
+        // module, because every holder of such a handle also holds the module.
         let _ = unsafe { result::module::unload(self.module) };
     }
 }

@@ -20,14 +20,14 @@ pub(crate) struct CudaDevice {
     registrations: RegisteredRanges,
 }
 
-/// A *slot*: host and device memory for one stripe. It holds ten source shards, followed by the
-/// output shards.
+/// A *slot* is the host and device memory for one stripe. It holds ten source shards, followed by
+/// the output shards.
 #[derive(Debug)]
 pub(crate) struct CudaSlot {
     host_memory: PinnedMemory,
     device_address: u64,
     module: Arc<KernelModule>,
-    /// Shard size of the current job.
+    /// Shard size of the stripe that the slot currently holds.
     shard_bytes: usize,
     output_count: usize,
 }
@@ -120,7 +120,7 @@ impl Device for CudaDevice {
             let destination =
                 &mut host_memory[output_offset..output_offset + *output_count * *shard_bytes];
             // SAFETY: the destination belongs to the slot. The batch holds the slot until the copy
-            // has completed, and leaks it if the device fails.
+            // has completed. If the device fails, the slot is leaked.
             unsafe {
                 stream.copy_to_host(
                     destination.as_mut_ptr(),
@@ -137,9 +137,9 @@ impl Device for CudaDevice {
     }
 }
 
-/// Copies a job's source shards to the device. A source is either *staged* in the slot's host
-/// memory, or lies in the caller's *registered* (pinned) memory. Adjacent staged shards share one
-/// transfer, and each registered shard gets its own.
+/// Copies a job's source shards to the device. A *staged* shard has already been copied to the
+/// slot's host memory. A *registered* shard lies in caller memory that is pinned with the driver.
+/// Adjacent staged shards share one transfer, and each registered shard gets its own.
 fn copy_sources_to_device(
     stream: &Stream,
     job: &mut StripeJob<CudaSlot>,

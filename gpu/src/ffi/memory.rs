@@ -1,5 +1,8 @@
-//! Memory that the CUDA driver manages: pinned host memory that the driver allocates, existing host
-//! memory that is registered with the driver, and device (GPU) memory.
+//! Three kinds of memory that the CUDA driver manages:
+//!
+//! - pinned host memory that the driver allocates;
+//! - existing host memory that is registered with the driver;
+//! - device (GPU) memory.
 //!
 //! Invariant: each allocation is freed once, after its last use. Memory that a hung device may
 //! still use is leaked instead.
@@ -23,7 +26,7 @@ use crate::engine::BATCH_TIMEOUT;
 use crate::host_memory::RegisteredRanges;
 use crate::work::{Stripe, StripeOperation};
 
-/// Pinned host memory.
+/// Page-locked host memory that the driver allocates, and that the device can access by DMA.
 pub(crate) struct PinnedMemory {
     context: Arc<CudaContext>,
     start: NonNull<u8>,
@@ -39,7 +42,8 @@ impl PinnedMemory {
     /// Allocates zeroed memory.
     pub(crate) fn new(context: &Arc<CudaContext>, size_bytes: usize) -> Result<Self, DeviceError> {
         let _context_guard = context.enter_scoped()?;
-        // SAFETY: a context is current; the flag makes the memory usable from all contexts.
+        // SAFETY: a context is current. `CU_MEMHOSTALLOC_PORTABLE` makes the memory usable from all
+        // contexts.
         let start = unsafe { result::malloc_host(size_bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }
             .with_call_name("cuMemHostAlloc")?;
         let allocation_error = DeviceError::Driver {
@@ -69,7 +73,8 @@ impl Deref for PinnedMemory {
 
 impl DerefMut for PinnedMemory {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`; in addition, `self` is borrowed exclusively.
+        // SAFETY: the slice is valid for the same reasons as in `deref`, and `self` is borrowed
+        // exclusively.
         unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.size_bytes) }
     }
 }
@@ -108,11 +113,11 @@ impl Drop for HostRegistration {
 }
 
 /// Pins a range of this process's memory, so that the device can read it without a staging copy.
-/// The range stays pinned for as long as it is in `registrations`.
+/// The range stays pinned for as long as it is in `registrations`. The driver rejects a range that
+/// is not mapped.
 ///
-/// The driver rejects a range that is not mapped. `owner` must keep the range mapped while it is
-/// registered. Otherwise the old pages would stay pinned, the device would read stale data from
-/// them, and its output would fail verification.
+/// `owner` must keep the range mapped while it is registered. If the range were remapped, the
+/// device would keep reading the old pinned pages, and its output would be wrong.
 pub(crate) fn register(
     module: &Arc<KernelModule>,
     registrations: &RegisteredRanges,
@@ -121,7 +126,8 @@ pub(crate) fn register(
     bytes: usize,
 ) -> Result<(), DeviceError> {
     module.make_current()?;
-    // SAFETY: the call either pins pages of this process or fails; it reads and writes nothing.
+    // SAFETY: the call either pins pages of this process or fails. It does not access their
+    // contents.
     unsafe {
         sys::cuMemHostRegister_v2(
             start_address as *mut _,
@@ -208,9 +214,9 @@ impl DeviceMemory {
     /// Copies host bytes to the start of the device memory, and waits for the copy.
     pub fn write(&mut self, source: &[u8]) -> Result<(), DeviceError> {
         self.check_capacity_and_make_current(source.len())?;
-        // SAFETY: both ranges stay valid for the length of the copy until the wait below returns,
-        // and the wait succeeds only after the copy has completed. After a failure, the driver may
-        // still read the caller's memory, which is harmless.
+        // SAFETY: both ranges are valid for the length of the copy, and stay valid until `finish`
+        // returns. `finish` succeeds only after the copy has completed. After a failure, the driver
+        // may still read the caller's memory, which is harmless.
         unsafe {
             self.stream
                 .copy_to_device(self.start_address, source.as_ptr(), source.len())?;
@@ -218,12 +224,12 @@ impl DeviceMemory {
         self.finish()
     }
 
-    /// Copies the first `bytes` bytes to the host.
+    /// Copies the first `bytes` bytes of this memory to the host.
     pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
         self.check_capacity_and_make_current(bytes)?;
         let mut destination = PinnedMemory::new(self.module.context(), bytes)?;
-        // SAFETY: both ranges are valid for `bytes` bytes; if the wait fails, the destination is
-        // leaked.
+        // SAFETY: both ranges are valid for `bytes` bytes. If waiting for the copy fails,
+        // `destination` is leaked.
         unsafe {
             self.stream
                 .copy_to_host(destination.as_mut_ptr(), self.start_address, bytes)?;
@@ -244,9 +250,11 @@ impl DeviceMemory {
         self.finish()
     }
 
-    /// Reconstructs the `requested_indices` shards in each of the first `stripe_count` stripes, from the shards
-    /// that are marked in `present`. Returns `false` without doing anything if fewer than ten
-    /// shards are present, or if `requested_indices` is not a list of one to four missing shards.
+    /// Reconstructs the shards listed in `requested_indices`, in each of the first `stripe_count`
+    /// stripes. `present` says which shards are available.
+    ///
+    /// Returns `false` without doing anything if fewer than ten shards are present, or if
+    /// `requested_indices` is not a list of one to four missing shards.
     pub fn rebuild(
         &mut self,
         stripe_count: usize,
@@ -272,7 +280,7 @@ impl DeviceMemory {
         Ok(true)
     }
 
-    /// Launches `work` on the first `stripe_count` stripes.
+    /// Starts `work` on the first `stripe_count` stripes, without waiting.
     pub(crate) fn launch(
         &mut self,
         stripe_count: usize,
@@ -287,7 +295,7 @@ impl DeviceMemory {
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
             return Err(DeviceError::Memory {
-                // A count of 0 would denote a plain copy.
+                // In this error, `stripes: 0` would mean that a memory copy failed.
                 stripes: stripe_count.max(1),
                 shard_bytes,
                 bytes: self.size_bytes,
@@ -304,7 +312,7 @@ impl DeviceMemory {
             })
             .collect();
         // SAFETY: the stripes are within this memory, and the caller keeps the memory borrowed
-        // until the work has completed.
+        // until the operation has completed.
         unsafe { self.stream.launch(&self.module, work, &stripes) }
     }
 
@@ -322,11 +330,11 @@ impl DeviceMemory {
         }
     }
 
-    /// Waits for all launched work, for at most `BATCH_TIMEOUT`.
+    /// Waits until all launched kernels and copies have completed, for at most `BATCH_TIMEOUT`.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
         let result = self.stream.finish(BATCH_TIMEOUT.scaled());
-        // Leak the memory after a failure: the device may still be using it, so freeing it would
-        // block.
+        // Leak the memory after a failure. The device may still be using it, in which case freeing
+        // it would block.
         self.free_on_drop &= result.is_ok();
         result
     }
@@ -347,7 +355,8 @@ impl Drop for DeviceMemory {
     fn drop(&mut self) {
         if self.free_on_drop {
             let _ = self.module.make_current();
-            // SAFETY: allocated in `new`; the driver waits for any work that still uses it.
+            // SAFETY: the memory was allocated in `new`. Before freeing it, the driver waits for
+            // any kernel or copy that still uses it.
             let _ = unsafe { result::free_sync(self.start_address) };
         }
     }

@@ -1,5 +1,5 @@
-//! Safe wrappers for the CUDA driver. For tests that run without a driver, there is also a build of
-//! the GPU kernels for the CPU.
+//! Safe wrappers for the CUDA driver. The `on_host` module runs the GPU kernels on the CPU, so that
+//! tests need no driver.
 //!
 //! `unsafe` is allowed here because the driver is a C library that takes raw host and device
 //! addresses. The library is loaded at run time.

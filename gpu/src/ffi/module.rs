@@ -1,5 +1,5 @@
-//! The erasure coding kernels on a device, and the CUDA streams that run copies and kernel
-//! launches.
+//! Loads the erasure coding kernels onto a GPU (the *device*), and wraps the CUDA streams that run
+//! copies and kernel launches.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -20,7 +20,7 @@ const ERASURE_KERNELS: KernelSource = KernelSource {
     ptx: include_str!("../kernel/code.ptx"),
 };
 
-/// The erasure coding kernels, loaded into a device's primary context.
+/// The erasure coding kernels, loaded into a device's primary CUDA context.
 #[derive(Debug)]
 pub struct KernelModule {
     loaded_module: LoadedModule,
@@ -70,7 +70,7 @@ impl KernelModule {
     }
 }
 
-/// A CUDA stream, with an event that marks the end of its work.
+/// A CUDA stream. Its event is used to detect when all queued copies and kernels have completed.
 #[derive(Debug)]
 pub(crate) struct Stream {
     context: Arc<CudaContext>,
@@ -141,11 +141,12 @@ impl Stream {
             .with_call_name("cuMemcpyDtoDAsync")
     }
 
-    /// Launches the same work on several stripes. `module` must belong to this stream's context.
+    /// Launches the kernel for `work` on all of `stripes`, without waiting. `module` must belong to
+    /// this stream's context.
     ///
     /// # Safety
     /// All 14 shards of every stripe must be in device memory, and nothing else may use them until
-    /// the work completes.
+    /// the kernel completes.
     pub(crate) unsafe fn launch(
         &self,
         module: &KernelModule,
@@ -195,14 +196,14 @@ impl Stream {
             .with_call_name("cuLaunchKernel")
     }
 
-    /// Records the stream's end event, which completes when all work launched so far has completed.
+    /// Records `end_event`, which completes when everything launched so far has completed.
     pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
         // SAFETY: the event and the stream live as long as `self`.
         unsafe { result::event::record(self.end_event, self.handle) }
             .with_call_name("cuEventRecord")
     }
 
-    /// Whether all work before the recorded event has completed.
+    /// Whether everything that was launched before the last `record_event` has completed.
     pub(crate) fn is_done(&self) -> Result<bool, DeviceError> {
         // SAFETY: the event is alive as long as `self`.
         match unsafe { result::event::query(self.end_event) } {
@@ -211,7 +212,7 @@ impl Stream {
         }
     }
 
-    /// Waits for all launched work, for at most `timeout`.
+    /// Busy-waits until everything launched so far has completed, for at most `timeout`.
     pub(crate) fn finish(&self, timeout: std::time::Duration) -> Result<(), DeviceError> {
         self.record_event()?;
         let started_at = Instant::now();
@@ -230,8 +231,8 @@ impl Drop for Stream {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
-        // SAFETY: both handles were created in `new`; the driver keeps a stream until its work has
-        // completed.
+        // SAFETY: both handles were created in `new`. If the stream is still busy, the driver
+        // defers destroying it.
         unsafe {
             if !self.end_event.is_null() {
                 let _ = result::event::destroy(self.end_event);

@@ -1,9 +1,9 @@
-//! A [`Device`] for tests that runs the CUDA kernels of `kernel/code.cu` on the CPU. The local C++
-//! compiler builds them.
+//! A mock [`Device`] for tests. It runs the CUDA kernels of `kernel/code.cu` on the CPU, after
+//! building them with the local C++ compiler.
 //!
 //! The kernels are compiled on first use, so that building the crate does not need a C++ compiler.
-//! If there is no compiler, the tests fail when the environment variable `CI` is set, and are
-//! skipped with a message otherwise.
+//! Without a compiler, the tests are skipped with a message. If the environment variable `CI` is
+//! set, they fail instead.
 
 use std::ffi::c_void;
 use std::path::Path;
@@ -31,8 +31,8 @@ pub(crate) fn host_kernels() -> Option<HostKernels> {
     })
 }
 
-/// Compiles a source file of this crate into a shared library in a temporary directory. Returns
-/// `None` without a compiler.
+/// Compiles a source file of this crate into a shared library, and returns the temporary directory
+/// that holds it. Returns `None` if there is no C++ compiler.
 pub(crate) fn compile_shared_library(
     source_file: &str,
     library_name: &str,
@@ -91,7 +91,7 @@ fn load_kernels(dir: tempfile::TempDir) -> HostKernels {
     }))
 }
 
-/// A mock device that runs the kernels on the CPU. The work is complete when `launch` returns.
+/// A mock device that runs the kernels on the CPU. All jobs are complete when `launch` returns.
 #[derive(Debug)]
 pub(crate) struct HostDevice {
     kernels: HostKernels,
@@ -103,8 +103,8 @@ impl HostDevice {
     }
 }
 
-/// The buffer for one stripe (a *slot*). One host allocation serves as both its host memory and its
-/// device memory.
+/// The buffer for one stripe (a *slot*). On a GPU, a slot has both host and device memory. Here one
+/// allocation serves as both.
 #[derive(Debug)]
 pub(crate) struct HostSlot {
     pub(crate) memory: Vec<u8>,
@@ -119,7 +119,7 @@ impl HostSlot {
         }
     }
 
-    /// Sets the output range for the next job.
+    /// Sets `output_range` to the part of `memory` that will hold the output shards of `work`.
     pub(crate) fn set_output_range(&mut self, work: &StripeOperation, shard_bytes: usize) {
         let start = DATA_SHARDS * shard_bytes;
         self.output_range = start..start + work.output_indices().len() * shard_bytes;
@@ -180,8 +180,8 @@ impl Device for HostDevice {
             } in split_into_launches(&stripes)
             {
                 let kernel = self.kernels.0[work.kernel as usize];
-                // SAFETY: every stripe is in a slot that this batch owns, and the parameters match
-                // the kernel.
+                // SAFETY: every stripe is in the slot of one of `jobs`, which are borrowed
+                // exclusively. The parameters match the kernel's signature.
                 unsafe {
                     kernel(
                         block_count,

@@ -1,8 +1,8 @@
 //! Detects the CUDA driver, its version and its devices, without creating a CUDA context.
 //!
-//! Invariant: except for the two `*_is_present` checks, this module's functions may be called only
-//! after [`driver_is_present`] has returned `true`. The CUDA bindings panic if the driver's library
-//! is missing, so callers must also catch panics.
+//! Invariant: the functions that query the driver may be called only after [`driver_is_present`]
+//! has returned `true`. The CUDA bindings panic if they cannot load the driver's library or one of
+//! its symbols, so callers must also catch panics.
 
 use cudarc::driver::{result, sys};
 
@@ -40,7 +40,7 @@ pub(crate) fn compiler_is_present() -> bool {
 pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
     result::init().with_call_name("cuInit")?;
     let mut version = 0;
-    // SAFETY: the library is loaded and initialised; the pointer is to a live integer.
+    // SAFETY: the driver is loaded and initialised, and the pointer refers to a live integer.
     unsafe { sys::cuDriverGetVersion(&raw mut version) }
         .result()
         .with_call_name("cuDriverGetVersion")?;

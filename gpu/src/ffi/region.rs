@@ -1,8 +1,8 @@
-//! Access to CUDA device memory that the application has allocated, such as a training job's
+//! Access to CUDA device (GPU) memory that the application has allocated, such as a training job's
 //! tensors. A *region* ([`CudaRegion`]) is a validated range of such memory.
 //!
 //! Addresses are validated with the driver. A range is rejected if it is not on a device, was
-//! freed, or is shorter than claimed. This module never accesses device memory from the CPU.
+//! freed, or extends past its allocation. This module never accesses device memory from the CPU.
 //!
 //! Invariant: a region keeps its memory's owner ([`CudaMemory`]) alive, and never accesses anything
 //! outside that memory. Memory that a hung device may still write to is never released.
@@ -31,8 +31,8 @@ use crate::selector::STARTUP_TIMEOUT;
 /// Polling interval while waiting for an application's CUDA stream, which may have seconds of work
 /// queued.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// Size of the vector loads in the GPU's BLAKE3 kernels. Memory that they hash must be aligned to
-/// this size.
+/// Required alignment of memory that is hashed on the GPU. The BLAKE3 kernels load vectors of this
+/// size.
 const VECTOR_BYTES: u64 = 16;
 
 /// Owns memory on a CUDA device, and keeps it allocated.
@@ -57,9 +57,9 @@ pub unsafe trait CudaMemory: Send + Sync + 'static {
     /// Whether the memory may be written to.
     fn is_writable(&self) -> bool;
 
-    /// Returns the handle of a stream (`CUstream`) whose pending work still reads or writes the
-    /// memory. [`CudaDevices::region`] waits for that work. The handle values 1 and 2 denote CUDA's
-    /// legacy and per-thread default streams.
+    /// Returns the handle of a CUDA stream (`CUstream`) whose pending work still reads or writes
+    /// the memory. [`CudaDevices::region`] waits for that work. The handle value 1 denotes CUDA's
+    /// legacy default stream, and 2 denotes the per-thread default stream.
     fn filled_by(&self) -> Option<u64> {
         None
     }
@@ -92,7 +92,7 @@ pub enum PointerError {
     /// A write was requested, but the memory is read-only.
     #[error("the GPU memory at {0:#x} is read-only")]
     ReadOnly(u64),
-    /// There is no driver, or it failed.
+    /// The CUDA driver is missing, or a driver call failed.
     #[error(transparent)]
     Driver(#[from] DeviceError),
 }
@@ -108,8 +108,8 @@ impl From<DeviceError> for DmaBufExportError {
     }
 }
 
-/// Creates [`CudaRegion`]s. Caches each device's context, streams and staging buffers, which all
-/// regions on that device share. A device's context is released once this cache and all of the
+/// Creates [`CudaRegion`]s. All regions on one device share a CUDA context, streams and staging
+/// buffers, which this type caches. A device's context is released once this value and all of the
 /// device's regions have been dropped.
 #[derive(Default)]
 pub struct CudaDevices {
@@ -117,8 +117,8 @@ pub struct CudaDevices {
 }
 
 impl CudaDevices {
-    /// Validates `memory` with the driver, waits for pending work on its [`CudaMemory::filled_by`]
-    /// stream, and returns the memory as a region.
+    /// Validates `memory` with the driver, and returns it as a region. If [`CudaMemory::filled_by`]
+    /// returns a stream, also waits for the work that is pending on that stream.
     pub fn region(&self, memory: impl CudaMemory) -> Result<CudaRegion, PointerError> {
         let (address, bytes) = (memory.address(), memory.bytes());
         let pointer_info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
@@ -225,8 +225,8 @@ impl CudaRegion {
     }
 
     /// Exports the memory as a DMA-BUF, so that another device, such as a network card, can access
-    /// it directly. Fails if the memory cannot be exported. Also fails if [`CudaRegion::blake3`]
-    /// could not hash the memory on the device.
+    /// it directly. Fails if the memory cannot be exported. Also fails if the memory does not meet
+    /// the requirements of [`CudaRegion::blake3`].
     pub fn export_dma_buf(&self) -> Result<DmaBuf, DmaBufExportError> {
         let not_shared_error = |reason: &str| Err(DmaBufExportError(reason.to_owned()));
         if self.pointer_info.is_managed {
@@ -261,8 +261,8 @@ impl CudaRegion {
         })?)
     }
 
-    /// Flushes GPUDirect RDMA writes by another device, such as a network card, so that they are
-    /// visible to this GPU. Does nothing if the GPU already orders such writes.
+    /// Makes data that another device, such as a network card, has written by GPUDirect RDMA
+    /// visible to this GPU. Does nothing if the GPU already guarantees that visibility.
     pub fn flush_rdma_writes(&self) -> Result<(), DeviceError> {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as ORDERED_FOR_OWNER;
         catch_driver_panic(|| {
@@ -303,7 +303,7 @@ impl CudaRegion {
         Ok(finish_digest(chaining_values, &last_subtree))
     }
 
-    /// Checks that `range` is within the region, and returns its address.
+    /// Checks that `range` is within the region, and returns the device address of its first byte.
     fn checked_range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
         let (address, region_bytes) = (self.address(), self.bytes() as u64);
         if range.start > range.end || range.end > self.bytes() {
@@ -348,7 +348,7 @@ impl fmt::Debug for CudaRegion {
     }
 }
 
-/// The driver's attributes of an address.
+/// The attributes that the driver reports for a device address.
 #[derive(Clone, Copy)]
 struct PointerInfo {
     owning_device_ordinal: i32,
@@ -422,7 +422,8 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         attributes.map(|(name, _)| name),
         attributes.map(|(_, output)| output),
     );
-    // SAFETY: each output has the size of its attribute, and the driver accepts any address.
+    // SAFETY: each entry of `outputs` points to a variable of its attribute's size. The driver
+    // accepts any value for `address`.
     let status = unsafe {
         sys::cuPointerGetAttributes(
             attributes.len() as u32,

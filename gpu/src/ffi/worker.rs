@@ -2,6 +2,10 @@
 //! Each concurrent caller gets a *lane*, which is a CUDA stream with its own host and device
 //! buffers.
 //!
+//! BLAKE3 hashes its input as a binary tree. The leaves are 1 KiB *chunks*, and the hash of each
+//! node is called its *chaining value*. The device hashes subtrees of `SUBTREE_BYTES`, and the
+//! caller combines their chaining values.
+//!
 //! Invariant: a caller's slice is never passed to the driver, so a hung device cannot write to the
 //! caller's host memory. All data goes through the lane's staging buffer instead.
 
@@ -27,19 +31,18 @@ const DIGEST_KERNELS: KernelSource = KernelSource {
     ptx: include_str!("../kernel/digest.ptx"),
 };
 
-/// Size of the staging buffer, which is also the maximum size of one copy.
+/// Size of a lane's staging buffer in host memory. Larger copies are split into steps of this size.
 const STAGING_BYTES: usize = 4 << 20;
-/// Number of BLAKE3 subtrees, of `SUBTREE_BYTES` each, that are hashed before their chaining values
-/// are copied to the host.
+/// Number of subtrees that are hashed before their chaining values are copied to the host.
 const SUBTREES_PER_BATCH: usize = 256;
 const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << SUBTREE_LEVELS;
 /// Size of a BLAKE3 chaining value (the hash of a tree node).
 const CHAINING_VALUE_BYTES: usize = 32;
-/// How long to wait for a lane's work. The timeout is long because the device may run the
-/// application's own work first.
+/// How long to wait for a lane's copies and kernels. The timeout is long because the device may run
+/// the application's own kernels first.
 const LANE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to busy-wait for a lane's work. Also the sleep interval between polls once that time
-/// has passed.
+/// How long to busy-wait for a lane. After this time, the waiting thread sleeps for the same
+/// duration between polls.
 const SPIN_DURATION: Duration = Duration::from_micros(50);
 
 /// Kernel parameters for hashing one level of the BLAKE3 tree. The layout must match the struct in
@@ -74,9 +77,9 @@ struct ChainingValueBuffer {
 impl ChainingValueBuffer {
     /// `context` must be current on the calling thread.
     fn new(context: &Arc<CudaContext>) -> Result<Self, DeviceError> {
-        // The buffer has two parts. The first holds the chaining values of the BLAKE3 chunks (the
-        // tree's leaves). The second is half as large, and holds the values of their parents. Each
-        // higher tree level reads one part and writes the other.
+        // The buffer has two parts. The first holds the chaining values of the chunks. The second
+        // is half as large, and holds the chaining values of their parents. Each higher tree level
+        // reads one part and writes the other.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
         // SAFETY: a context is current.
         let start_address = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
@@ -92,7 +95,7 @@ impl Drop for ChainingValueBuffer {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
-        // SAFETY: allocated in `new`; the stream has finished using it.
+        // SAFETY: the memory was allocated in `new`, and the lane's stream has finished using it.
         let _ = unsafe { result::free_sync(self.start_address) };
     }
 }
@@ -122,7 +125,7 @@ impl Lane {
     }
 }
 
-/// The context, lanes and hash kernels of one device.
+/// The CUDA context, lanes and BLAKE3 kernels of one device.
 pub(super) struct DeviceWorker {
     pub(super) context: Arc<CudaContext>,
     idle_lanes: Mutex<Vec<Lane>>,
@@ -180,7 +183,8 @@ impl DeviceWorker {
             for (chunk_index, chunk) in source.chunks(STAGING_BYTES).enumerate() {
                 let chunk_address = destination_address + (chunk_index * STAGING_BYTES) as u64;
                 lane.staging_buffer[..chunk.len()].copy_from_slice(chunk);
-                // SAFETY: the staging buffer holds the chunk, and lives until the copy completes.
+                // SAFETY: the staging buffer holds the bytes to copy, and lives until the copy
+                // completes.
                 unsafe {
                     lane.stream.copy_to_device(
                         chunk_address,
@@ -194,7 +198,7 @@ impl DeviceWorker {
         })
     }
 
-    /// Fails if the hash kernels cannot be loaded.
+    /// Loads the BLAKE3 kernels if necessary, and fails if they cannot be loaded.
     pub(super) fn check_hash_kernels(&self) -> Result<(), DeviceError> {
         self.get_or_load_kernels().map(drop)
     }
@@ -227,7 +231,7 @@ impl DeviceWorker {
                 let batch_subtree_count =
                     SUBTREES_PER_BATCH.min(subtree_count - first_subtree_index);
                 // SAFETY: the caller guarantees that the input is valid, and the lane owns the
-                // scratch buffer.
+                // chaining value buffer.
                 let chaining_values_address = unsafe {
                     launch_tree_levels(
                         lane,
@@ -277,9 +281,11 @@ impl DeviceWorker {
             .map_err(Clone::clone)
     }
 
-    /// Runs `work` with an idle or a new lane. The lane is leaked if the device may still use its
-    /// buffers. That is the case if `work` times out, or if it fails and its queued operations then
-    /// do not complete.
+    /// Runs `work` with an idle lane, or with a new lane if none is idle.
+    ///
+    /// The lane is leaked if the device may still use its buffers. That happens if `work` times
+    /// out. It also happens if `work` fails in another way, and the copies and kernels that it
+    /// queued do not complete.
     fn with_lane<T>(
         &self,
         work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,
@@ -306,8 +312,9 @@ impl DeviceWorker {
     }
 }
 
-/// Launches the hashing of `subtree_count` subtrees, starting at index `first_subtree_index`, and returns
-/// the address of their chaining values.
+/// Launches the kernels that hash `subtree_count` subtrees, starting at index
+/// `first_subtree_index`. Returns the device address at which the subtrees' chaining values will be
+/// stored.
 ///
 /// # Safety
 /// The input at `input_address` must contain those subtrees, and `scratch_address` must be the
@@ -334,8 +341,8 @@ unsafe fn launch_tree_levels(
     unsafe { launch_tree_level(lane, kernels.chunk_kernel, chunk_level)? };
     for _ in 0..SUBTREE_LEVELS {
         node_count /= 2;
-        // SAFETY: each level reads one part of the scratch buffer and writes the other, and both
-        // parts are large enough.
+        // SAFETY: each level reads one part of the chaining value buffer and writes the other, and
+        // both parts are large enough.
         unsafe {
             launch_tree_level(
                 lane,
@@ -363,7 +370,8 @@ unsafe fn launch_tree_level(
 ) -> Result<(), DeviceError> {
     let block_count = level.node_count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
     let mut parameters = [(&raw mut level).cast::<c_void>()];
-    // SAFETY: guaranteed by the caller; both kernels take a `TreeLevelParameters`.
+    // SAFETY: the caller guarantees that the addresses are valid. Both kernels take a
+    // `TreeLevelParameters`.
     unsafe {
         lane.stream
             .launch_function(function, (block_count, 1), &mut parameters)

@@ -1,5 +1,5 @@
 //! Tests the GPU's BLAKE3 kernels, by running their bundled PTX (NVIDIA's assembly language) in an
-//! interpreter.
+//! interpreter. The kernels hash one subtree of BLAKE3's binary tree, one tree level per launch.
 
 use super::ptx::{Program, VectorMemory};
 use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS, finish_digest};

@@ -8,8 +8,8 @@ use crate::device::{Device, InputLocation, Slot, StripeJob};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::work::StripeOperation;
 
-/// Runs the stripes on `device` as one batch, and verifies the output. `free_slots` holds stripe
-/// buffers, which are reused between calls.
+/// Runs each operation in `batch` on its stripe, all in one launch of `device`, and verifies the
+/// output. `free_slots` holds stripe buffers, which are reused between calls.
 fn check_batch(
     device: &mut impl Device<Slot = HostSlot>,
     free_slots: &mut Vec<HostSlot>,
@@ -61,7 +61,8 @@ fn check_batch(
     }
 }
 
-/// Tests every loss pattern, requesting from one to all of the lost shards.
+/// Tests every set of up to four lost shards. For each set, rebuilds one shard, then two, and so on
+/// up to all of them.
 fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
     let (shards, mut free_slots) = (random_stripe(shard_bytes, 1), Vec::new());
     let (mut pattern_count, mut rebuild_count) = (0, 0);
@@ -118,8 +119,9 @@ fn ptx_rebuilds_every_loss_pattern() {
     check_all_loss_patterns(PtxDevice::new(), 64);
 }
 
-/// Tests shard lengths up to the maximum. They include lengths around the amounts of data that one
-/// GPU thread, one thread block and one CRC block cover.
+/// Tests shard lengths up to the maximum. The lengths lie around three boundaries: the bytes that
+/// one GPU thread processes, the bytes that one thread block processes, and the size of a CRC
+/// block.
 #[test]
 fn host_kernels_handle_many_shard_lengths() {
     let Some(kernels) = host_kernels() else {
@@ -155,7 +157,8 @@ fn host_kernels_handle_many_shard_lengths() {
     }
 }
 
-/// Tests a batch that has stripes of many sizes, and more stripes than fit in one launch.
+/// Tests a batch with stripes of many sizes. The batch has more stripes than fit in one kernel
+/// launch.
 fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
     let stripes: Vec<Shards> = (1..=27)
         .map(|stripe_number| random_stripe(stripe_number * 320, stripe_number as u64))

@@ -43,7 +43,7 @@ pub(crate) fn data_shards(shards: &Shards) -> [&[u8]; 10] {
     std::array::from_fn(|shard| &shards[shard][..])
 }
 
-/// Every set of at most four lost shards.
+/// Returns every set of at most four lost shards, as a list of shard indices.
 fn loss_patterns() -> impl Iterator<Item = Vec<usize>> {
     (0..1_u32 << 14)
         .filter(|lost_mask| lost_mask.count_ones() <= 4)

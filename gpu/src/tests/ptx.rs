@@ -13,8 +13,8 @@ use crate::host_memory::RegisteredRanges;
 use crate::work::{Kernel, KernelLaunch, THREADS_PER_BLOCK, split_into_launches};
 
 const ERASURE_PTX: &str = include_str!("../kernel/code.ptx");
-/// Spacing of slots (stripe buffers) in the simulated address space: the slot of job `n` starts at
-/// `(n + 1) * SLOT_ADDRESS_STRIDE`.
+/// Distance between slots in the simulated address space. A slot is the buffer for one stripe. The
+/// slot of job `n` starts at `(n + 1) * SLOT_ADDRESS_STRIDE`.
 const SLOT_ADDRESS_STRIDE: u64 = 1 << 32;
 /// Address of a kernel's second parameter in the simulated parameter space. The first parameter is
 /// at address 0.
@@ -37,8 +37,8 @@ struct Instruction {
 }
 
 /// A parsed kernel. Registers of all types are numbered in one sequence. The first three are the
-/// special registers for the thread block index, the stripe index (the grid's y coordinate) and the
-/// thread index.
+/// special registers `%ctaid.x` (thread block index), `%ctaid.y` (stripe index) and `%tid.x`
+/// (thread index).
 #[derive(Debug)]
 pub(super) struct Program {
     instructions: Vec<Instruction>,
@@ -306,8 +306,10 @@ impl Program {
     }
 }
 
-/// Implements `prmt`: each selector nibble picks one of eight bytes. If the nibble's top bit is
-/// set, the result is that byte's sign bit, replicated.
+/// Implements the PTX instruction `prmt`. Each of the four low nibbles of `selector` produces one
+/// byte of the result. The nibble's low three bits pick one of the eight bytes of `low` and `high`.
+/// If the nibble's top bit is set, the result byte is filled with the picked byte's sign bit
+/// instead.
 fn permute_bytes(low: u32, high: u32, selector: u32) -> u32 {
     let bytes = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {

@@ -22,7 +22,8 @@ use crate::host_memory::RegisteredRanges;
 use crate::measure;
 use crate::selector::{CodecSelector, Costs, OffloadPolicy, Operation, StripeCost};
 
-/// Short enough to keep the tests fast, but longer than scheduling delays on a loaded machine.
+/// Time after which a batch counts as hung. It is short enough to keep the tests fast, but longer
+/// than scheduling delays on a loaded machine.
 const TEST_BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -316,9 +317,10 @@ fn device_faults_are_invisible_to_callers() {
     drop(std::panic::take_hook());
 }
 
-/// A *lane* is a device stream that runs one batch at a time. While a lane is idle, each stripe is
-/// launched as its own batch. When all lanes are busy, stripes are collected into one batch. When
-/// no slot (stripe buffer) is free, stripes are encoded on the CPU.
+/// A *lane* is a device stream that runs one batch of stripes at a time. While a lane is idle, each
+/// stripe is launched as its own batch. When all lanes are busy, further stripes are collected into
+/// one batch. Each stripe on the device needs a buffer, called a *slot*. When no slot is free,
+/// stripes are encoded on the CPU.
 #[test]
 fn stripes_are_batched_only_when_all_lanes_are_busy() {
     let Some((codec, counters, fault_switch)) =

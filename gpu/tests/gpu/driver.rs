@@ -1,5 +1,5 @@
-//! Tests the driver calls in `src/ffi` without a GPU, against a strict mock `libcuda.so` compiled
-//! from `driver/cuda.cpp`.
+//! Tests the CUDA driver calls in `src/ffi` without a GPU. The tests run against a mock
+//! `libcuda.so` that is compiled from `driver/cuda.cpp`, and that checks how it is called.
 //!
 //! The mock is loaded through `LD_LIBRARY_PATH`, which the dynamic loader reads only at process
 //! start. The tests therefore run in a child process.
@@ -159,7 +159,8 @@ mod with_configured_mock_driver {
     }
 }
 
-/// Compiles the mock driver, or returns `None` without a compiler.
+/// Compiles the mock driver, and returns the temporary directory that holds it. Returns `None` if
+/// there is no C++ compiler.
 fn compile_mock_driver() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");

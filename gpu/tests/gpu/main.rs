@@ -1,5 +1,5 @@
-//! Integration tests of the GPU encoder, against a mock driver and, with the feature `gpu-tests`, a
-//! real device.
+//! Integration tests of the GPU erasure codec. They run against a mock CUDA driver. With the
+//! feature `gpu-tests`, they also run on a real GPU.
 #![allow(clippy::unwrap_used)] // Test helpers may panic too.
 
 #[cfg(feature = "gpu-tests")]

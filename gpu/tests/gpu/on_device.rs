@@ -1,5 +1,5 @@
-//! Test cases that run both on a real device (`device.rs`) and against the mock driver
-//! (`driver.rs`).
+//! Test cases for the GPU erasure codec. `device.rs` runs them on a real GPU (the *device*), and
+//! `driver.rs` runs them against a mock CUDA driver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,8 +62,8 @@ fn check_encode(gpu: &Gpu, shards: &StripeShards) {
     );
 }
 
-/// Encodes from several threads at once. The shard lengths lie around the amounts of data that one
-/// GPU thread and one CUDA thread block process.
+/// Encodes from several threads at once. The shard lengths lie around two boundaries: the bytes
+/// that one GPU thread processes, and the bytes that one CUDA thread block processes.
 pub fn encodes_many_lengths_from_many_threads() {
     let gpu = open_gpu();
     let shard_lengths: Vec<usize> = (1..=70)

@@ -53,7 +53,8 @@ impl AwsKms {
         }
     }
 
-    /// Requests a new key from the service, and returns it in plaintext and wrapped form.
+    /// Asks the service to generate a key. Returns the key both in plaintext and wrapped
+    /// (encrypted) with the KMS key `key_id`.
     pub async fn generate_data_key(
         &self,
         client: &Client,
@@ -71,8 +72,10 @@ impl AwsKms {
         })
     }
 
-    /// Asks the service to unwrap a key. `key_id` is used only in error messages. It is not sent,
-    /// because it may be an alias that now points to a different KMS key. The ciphertext already
+    /// Asks the service to unwrap a key.
+    ///
+    /// `key_id` is used only in error messages. It is not sent, because it may be an alias that now
+    /// points to a different KMS key. The service does not need it, because `wrapped_key`
     /// identifies the KMS key that encrypted it.
     pub async fn decrypt(
         &self,

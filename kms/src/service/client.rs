@@ -1,5 +1,6 @@
-//! HTTP client for external key services (Vault or AWS KMS), with bounded retries, a timeout per
-//! attempt, and a short cooldown after all attempts have failed.
+//! HTTP client for external key services (Vault or AWS KMS). A request is attempted a few times,
+//! each with its own timeout. If all attempts fail, new requests fail immediately for a short
+//! cooldown.
 
 use super::super::KeyError;
 use bytes::Bytes;

@@ -48,8 +48,7 @@ pub struct ServiceConfig {
     /// An `http://` or `https://` URL.
     pub url: String,
     pub api: ServiceApiConfig,
-    /// The names by which requests refer to this service's keys. `*` matches any key that is not in
-    /// the keyring and that no service lists by name.
+    /// The names by which requests refer to this service's keys. May include `WILDCARD_KEY`.
     pub keys: Vec<String>,
     /// The key used for SSE-S3, and for SSE-KMS without a key id.
     pub default_key: Option<String>,
@@ -90,7 +89,8 @@ pub enum ServiceConfigError {
     /// The URL or TLS configuration is invalid.
     #[error("kms: {0}")]
     Client(#[from] ClientError),
-    /// The mount is not a valid URL path, or the namespace is not a valid HTTP header value.
+    /// The Vault mount path is not a valid URL path, or the Vault namespace is not a valid HTTP
+    /// header value.
     #[error("kms: invalid `mount` or `namespace` for the key service {0:?}")]
     InvalidMountOrNamespace(String),
     #[error(
@@ -129,7 +129,7 @@ struct KeyService {
     bucket_keys: TtlCache<GeneratedKey>,
 }
 
-/// A reference to a key that is held by a key service. It contains no key material.
+/// Identifies a service key, and the service that holds it. Contains no key material.
 pub struct ServiceKey<'a> {
     /// The key's id within the service.
     pub id: &'a str,
@@ -171,8 +171,9 @@ impl KeyServices {
         Ok(Self(services))
     }
 
-    /// Finds a key that a service lists under either `key_name` (as given in the request) or
-    /// `key_id` (the id extracted from an ARN or alias). Ignores wildcard entries.
+    /// Finds a key that a service lists explicitly, ignoring wildcard entries. The key may be
+    /// listed as `key_name`, the name in the request, or as `key_id`, the id extracted from that
+    /// name.
     pub fn find_listed_key<'a>(
         &'a self,
         key_name: &'a str,
@@ -219,9 +220,9 @@ impl KeyServices {
         })
     }
 
-    /// Tests each configured key: asks its service to generate a key and then to unwrap it. Returns
-    /// one pair per configured key. The first element is a label with the service URL and key id.
-    /// The second is the elapsed time or the error.
+    /// Tests each configured key by asking its service to generate a key and then to unwrap it.
+    /// Returns a label and a result for each key. The label names the service URL and the key id. A
+    /// successful result holds the elapsed time.
     pub async fn self_test(&self) -> Vec<(String, Result<Duration, KeyError>)> {
         let mut results = Vec::new();
         for service in &self.0 {

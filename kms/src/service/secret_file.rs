@@ -13,7 +13,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of the file.
 const FILE_BYTES_MAX: usize = 64 << 10;
 
-/// A secret's text. Never logged, and zeroised when the last reference is dropped.
+/// A secret's text. Never logged, and zeroized when the last reference is dropped.
 pub type SecretText = Arc<Zeroizing<String>>;
 
 /// A secret file and its cached contents.

@@ -1,6 +1,8 @@
-//! Tests of the key service clients: success, rejection, token renewal and outages. The tests use a
-//! mock that follows the documented APIs of Vault's transit engine and of AWS KMS. The exception is
-//! [`works_with_real_vault`], which uses a real server if `vault` is installed.
+//! Tests of the clients for external key services (Vault and AWS KMS): success, rejection, token
+//! renewal and outages.
+//!
+//! Most tests use a mock that follows the documented APIs of Vault's transit engine and of AWS KMS.
+//! [`works_with_real_vault`] uses a real server, if `vault` is installed.
 
 use super::*;
 use crate::{EncryptionRequest, KeyManager};

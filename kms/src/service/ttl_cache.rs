@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 /// Maximum number of entries. A full cache uses a few MiB.
 const ENTRIES_MAX: usize = 10_000;
 
-/// The digest of a lookup's inputs, which identifies a cache entry.
+/// Identifies a cache entry. The caller computes it with `digest_of_parts`, from the values that it
+/// looks up by.
 pub type EntryDigest = [u8; 32];
 
 /// A cache whose entries expire after a fixed time.

@@ -1,5 +1,5 @@
-//! Client for the transit (encryption) engine of HashiCorp Vault and OpenBao. The engine wraps data
-//! keys with a named transit key, which never leaves the engine.
+//! Client for the transit engine, the encryption service of HashiCorp Vault and OpenBao. The engine
+//! wraps (encrypts) data keys with a named transit key, which never leaves the engine.
 
 use super::super::KeyError;
 use super::client::{Client, ServiceRequest, ServiceResponse};
@@ -179,8 +179,8 @@ impl VaultTransit {
             {
                 KeyError::Damaged
             }
-            // A 403 for an invalid or expired token is temporary, because the token can be renewed.
-            // It therefore falls through to the last arm, which returns `Unavailable`.
+            // A 403 for an invalid or expired token is not a denial, because the token can be
+            // renewed. The last arm reports that case as `Unavailable`.
             StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
                 KeyError::DeniedByService(format!("{}: {}", response.status, error_text.trim()))
             }

@@ -1,8 +1,8 @@
 //! Crash-safe creation of directories.
 //!
 //! A directory's entry is durable only after its parent has been synced. Without that sync, a power
-//! failure can lose the directory with all its files, even synced ones. The process would then find
-//! no data, and assume that the cluster is new.
+//! failure can lose the directory with all its files, even synced ones. After the restart, the
+//! process would find no data and assume that the cluster is new.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -32,8 +32,8 @@ pub fn create_durably(dir: &Path) -> io::Result<()> {
         }
         match File::open(&parent) {
             Ok(file) => file.sync_all().map_err(add_path_context(&parent))?,
-            // A parent that this process cannot read belongs to another user, so this process
-            // cannot have created entries in it, and need not sync it.
+            // If this process cannot read the parent, the parent belongs to another user. This
+            // process cannot have created entries in it, so no sync is needed.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             Err(error) => return Err(add_path_context(&parent)(error)),
         }

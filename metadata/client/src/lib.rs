@@ -1,9 +1,11 @@
 //! The client of the metadata service, and the formats that it shares with the service.
 //!
-//! Start at [`Metadata`], which sends the commands and queries of [`api`] to the leader of the
-//! right Raft group. [`net`] is the wire protocol and [`backup`] the backup format. [`dir`] and
-//! [`integrity`] provide crash safety and corruption checks for fjall, the embedded LSM key-value
-//! store that both metadata replicas and storage nodes use.
+//! Start at [`Metadata`], which sends commands and queries to the leader of the right Raft group.
+//! [`api`] defines those commands and queries, [`net`] the wire protocol, and [`backup`] the backup
+//! format.
+//!
+//! Metadata replicas and storage nodes both use fjall, an embedded LSM key-value store. [`dir`] and
+//! [`integrity`] add crash safety and corruption checks for it.
 
 pub mod api;
 pub mod backup;

@@ -1,9 +1,9 @@
 //! Retains the leader's log for replicas that are catching up after a snapshot.
 //!
-//! openraft keeps purging the log while it sends a snapshot; it exempts only entries that it is
-//! currently replicating. Sending a large snapshot takes minutes. If the entries that follow the
-//! snapshot were purged meanwhile, the replica would need another snapshot right away. On a busy
-//! cluster this would repeat forever.
+//! openraft keeps purging the log while it sends a snapshot. It spares only the entries that it is
+//! replicating at that moment. Sending a large snapshot takes minutes. If the entries that follow
+//! the snapshot were purged meanwhile, the replica would need another snapshot right away. On a
+//! busy cluster this would repeat forever.
 
 use crate::raft_types::LogId;
 use parking_lot::Mutex;
@@ -20,8 +20,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// newer snapshot.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Maximum bytes of log retained for replicas that are catching up, further limited by free disk
-/// space. A replica that needs more gets another snapshot.
+/// Maximum bytes of log retained for replicas that are catching up. Less is retained if free disk
+/// space is lower. A replica that needs older entries gets another snapshot.
 const RETAINED_BYTES_MAX: u64 = 4 << 30;
 
 /// Progress of the replicas that are catching up, by replica id. Shared by the task that purges a
@@ -60,16 +60,15 @@ impl CatchUpTracker {
         }
     }
 
-    /// Returns the log index after which entries must be retained for the replicas that are
-    /// catching up, or `None` if there are none. This is the lowest matched index of those
-    /// replicas. A replica that is still receiving its snapshot counts as having matched the
-    /// snapshot's last entry.
+    /// Returns the log index after which entries must be retained: the lowest matched index of the
+    /// replicas that are catching up. Returns `None` if there are none. For a replica that is still
+    /// receiving its snapshot, the snapshot's last index is used instead.
     ///
-    /// `replication_progress` holds each replica's matched log id; it is empty on followers.
+    /// Also stops tracking replicas that have caught up or stalled. A replica that needs entries
+    /// below `oldest_retained_index` is dropped too, and will get another snapshot.
+    ///
+    /// `replication_progress` holds each replica's matched log id, and is empty on followers.
     /// `last_index` is the last index of the local log.
-    ///
-    /// Also stops tracking replicas that have caught up or stalled, or that need entries below
-    /// `oldest_retained_index`. The latter need another snapshot.
     pub(super) fn update_retention_index(
         &self,
         replication_progress: &BTreeMap<u64, Option<LogId>>,
@@ -119,8 +118,8 @@ impl CatchUpTracker {
     }
 }
 
-/// Tracks how far back the Raft log can be retained without exceeding the size limit. The result is
-/// only as precise as the size samples that `add_size_sample` adds.
+/// Tracks how far back the Raft log can be retained without exceeding the size limit. The limit is
+/// applied at the granularity of the samples passed to `add_size_sample`.
 #[derive(Default)]
 pub(super) struct LogRetention {
     /// Samples of (last log index, total bytes appended so far), oldest first.

@@ -1,18 +1,16 @@
 //! Starts elections sooner than openraft would.
 //!
-//! openraft 0.9 has two sources of delay.
+//! openraft 0.9 delays elections in two ways:
 //!
-//! First, once a candidate has seen a replica with a longer log, it postpones its next election by
-//! two seconds. The extra delay still applies after a new leader has been elected.
+//! 1. A candidate that has seen a replica with a longer log postpones its next election by two
+//!    seconds. This delay persists even after a new leader has been elected.
+//! 2. If only two replicas survive, the one with the shorter log cannot win. But openraft orders
+//!    the votes of one term by replica id. If the replica that cannot win has the greater id, its
+//!    vote for itself outranks the other's request. The other candidate is then *blocked*.
 //!
-//! Second, suppose that only two replicas survive. The one with the shorter log cannot win.
-//! However, openraft orders the votes of one term by replica id. If the replica that cannot win has
-//! the greater id, its vote for itself outranks the other's request. The other candidate is then
-//! *blocked*.
-//!
-//! A second leader failure would thus leave the group without a leader for four to six seconds
-//! instead of two. This module makes a replica campaign as soon as its election timeout expires,
-//! and retry soon after it is blocked.
+//! After a second leader failure, these delays would leave the group without a leader for four to
+//! six seconds instead of two. This module makes a replica campaign as soon as its election timeout
+//! expires, and retry soon after it is blocked.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::timing::RaftTiming;
@@ -51,8 +49,8 @@ pub(super) fn has_rejoined(raft: &Raft, left_at_index: u64) -> bool {
             .is_some()
 }
 
-/// Starts an election whenever this replica was blocked by a candidate that cannot win, or its
-/// election timeout has expired. Runs until the group stops.
+/// Starts an election whenever this replica's election timeout expires, or a candidate that cannot
+/// win has blocked this replica. Runs until the group stops.
 pub(super) async fn run_elections(
     raft: Raft,
     timing: RaftTiming,
@@ -95,9 +93,10 @@ pub(super) async fn run_elections(
         if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
-        // openraft and `liveness` each measure how long the leader has been silent. openraft's
-        // timer is reset by the leader's ordinary messages, but not by combined heartbeats (one
-        // message for all groups). Campaign only if both consider the election due.
+        // There are two measures of how long the leader has been silent: `liveness`, checked above,
+        // and openraft's own timer. openraft's timer is reset by the leader's ordinary messages,
+        // but not by combined heartbeats, which cover all groups in one message. Campaign only if
+        // the election is due by both measures.
         liveness.resume_openraft_timers();
         let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;

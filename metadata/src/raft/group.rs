@@ -1,5 +1,6 @@
 //! One Raft group in this process: its openraft core task, its command and read queues, and its
-//! checkpoints (flushes of the tables, after which the log can be purged).
+//! checkpoints. A checkpoint flushes the state machine's tables to disk, so that the log can be
+//! purged.
 //!
 //! A command is proposed immediately if no entry is in flight. Commands that arrive meanwhile share
 //! the next log entry. Likewise, waiting reads share the next leadership check. The queues are
@@ -35,9 +36,9 @@ use tokio::task::JoinHandle;
 
 /// Capacity of the command queue, and of the read queue. Further requests are rejected as busy.
 const QUEUE_CAPACITY: usize = 4096;
-/// Number of log entries that triggers a checkpoint and purge.
+/// A checkpoint is taken, and the log purged, after this many applied entries.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
-/// Number of log bytes that triggers a checkpoint and purge.
+/// A checkpoint is taken, and the log purged, after this many appended log bytes.
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 const ENTRIES_PER_MESSAGE_MAX: u64 = 512;
 
@@ -91,8 +92,8 @@ pub(crate) struct RaftGroup {
     /// elected.
     quorum_timeout: Duration,
     last_checkpoint: Mutex<LastCheckpoint>,
-    /// Set when the group is about to be removed from this process. The group then rejects all
-    /// messages from peers.
+    /// Set when the group is about to be removed from this process. While it is set, the group
+    /// rejects all messages from peers.
     is_paused: AtomicBool,
 }
 
@@ -207,7 +208,7 @@ impl RaftGroup {
         }
     }
 
-    /// Like [`Group::enqueue_command`], but waits for the outcome and returns it.
+    /// Like [`Self::enqueue_command`], but waits for the outcome and returns it.
     pub(crate) async fn commit_and_wait(&self, encoded_command: Bytes) -> CommandOutcome {
         let (sender, outcome_receiver) = oneshot::channel();
         self.enqueue_command(encoded_command, ReplyTo::Local(sender));
@@ -229,7 +230,7 @@ impl RaftGroup {
         }
     }
 
-    /// Returns the leader known to this replica.
+    /// Returns the id of the leader, as far as this replica knows.
     pub(crate) fn leader(&self) -> Option<u64> {
         current_leader(&self.raft.server_metrics().borrow())
     }
@@ -265,9 +266,9 @@ impl RaftGroup {
         if let Some(rejection) = self.liveness.deny_vote_during_leader_lease() {
             return Ok(rejection);
         }
-        // A vote request with the default (lowest) vote is only a peer's query for this replica's
-        // last log id. It bypasses `vote_guard`, because a rejection from there would not report
-        // the actual last log id.
+        // A request with the default (lowest) vote is not a real candidacy: the peer only wants
+        // this replica's last log id. Skip `vote_guard` for it, because the guard's rejection would
+        // not carry the actual last log id.
         if request.vote != Vote::default()
             && let Some(rejection) = self
                 .network
@@ -303,13 +304,13 @@ impl RaftGroup {
             .map_err(|error| GroupError::Raft(error.into()))
     }
 
-    /// Returns the id of the last applied entry if the current leader's log conflicts with what
-    /// this replica has applied.
+    /// If the current leader's log conflicts with the entries that this replica has applied,
+    /// returns the id of the last applied entry.
     ///
-    /// There is a conflict if the request refers to an entry of a later term at or before the
-    /// applied index. Raft makes this impossible unless voters have lost acknowledged entries.
-    /// Without this check, openraft would follow such a leader, and the replicas' tables would
-    /// diverge.
+    /// There is a conflict if the request refers to an entry that has a later term than the last
+    /// applied entry, but no higher index. Raft makes this impossible unless voters have lost
+    /// acknowledged entries. Without this check, openraft would follow such a leader, and the
+    /// replicas' tables would diverge.
     fn conflicting_applied_entry(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -345,8 +346,8 @@ impl RaftGroup {
         self.is_paused.store(is_paused, Ordering::Release);
     }
 
-    /// Whether this replica follows the leader identified by `leader_vote` (in openraft, a vote is
-    /// a term and a replica id).
+    /// Whether this replica follows the leader identified by `leader_vote`. In openraft, a vote
+    /// consists of a term and a replica id.
     pub(crate) fn follows_leader(&self, leader_vote: Vote) -> bool {
         self.liveness.follows_leader(leader_vote)
     }
@@ -395,9 +396,9 @@ impl RaftGroup {
         self.raft.external_request(|_| panic!("{RAFT_PANIC_FILE}"));
     }
 
-    /// Checkpoints the tables if the log has grown enough since the last checkpoint, then purges
-    /// the log below the checkpoint. Entries after `split_retention_index` are kept, because a split of this
-    /// group still needs them.
+    /// Checkpoints the tables if the log has grown enough since the last checkpoint. Then purges
+    /// the log below the checkpoint. Entries after `split_retention_index` are kept, because they
+    /// are still needed to split this group in two.
     pub(crate) async fn checkpoint_if_due(&self, split_retention_index: Option<u64>) {
         let mut last_checkpoint = self.last_checkpoint.lock().await;
         let (applied_index, checkpoint_index) = {
@@ -455,7 +456,7 @@ impl RaftGroup {
             );
             self.archive.pin_from(min_matched_index);
             // If the archive holds the entries that the lagging replicas need, do not also retain
-            // them in the log. The log is stored in sled, whose file never shrinks.
+            // them in the log. The log is stored in a sled database, whose file never shrinks.
             //
             // The archive must also contain a replica's last matched entry, because that entry's id
             // is sent as `prev_log_id`.
@@ -497,7 +498,7 @@ impl Drop for RaftGroup {
     }
 }
 
-/// The log position of the last checkpoint, and the size accounting that limits log retention.
+/// The log position of the last checkpoint, and the log size samples that limit retention.
 #[derive(Default)]
 struct LastCheckpoint {
     applied_index: u64,
@@ -521,7 +522,7 @@ fn build_raft_config(
         max_payload_entries: ENTRIES_PER_MESSAGE_MAX,
         replication_lag_threshold: CAUGHT_UP_LAG_MAX,
         snapshot_policy: SnapshotPolicy::Never,
-        // Only `Group::purge_log` purges the log.
+        // Disable openraft's automatic purging. Only `RaftGroup::purge_log` purges the log.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     }

@@ -1,10 +1,14 @@
-//! A group's state machine for openraft. It applies log entries to the tables with the pure `apply`
-//! function, and stores the last entry's log id in the same write.
+//! A Raft group's state machine for openraft. It applies log entries to the group's key-value
+//! tables with the pure `apply` function. The last entry's log id is stored in the same write.
 //!
-//! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log;
-//! after a crash, the entries after the checkpoint are replayed from the log. When openraft asks to
-//! build a snapshot, only a checkpoint is taken. The snapshot's data is streamed from a frozen
-//! (point-in-time) view only when a replica needs it. All table access runs on blocking threads.
+//! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log.
+//! After a crash, the entries after the checkpoint are replayed from the log.
+//!
+//! When openraft asks to build a snapshot, only a checkpoint is taken. The snapshot's rows are read
+//! later, and only if a replica needs them. They are streamed from a frozen (point-in-time) view of
+//! the tables.
+//!
+//! All table access runs on blocking threads.
 
 use crate::raft::tables::{APPLIED_KEY, GroupTables, MEMBERSHIP_KEY, read_raft_row};
 use crate::raft_types::{
@@ -29,7 +33,7 @@ pub(crate) struct StateMachine {
     tables: Arc<GroupTables>,
     /// Where an incoming snapshot is stored while it is being received.
     incoming_snapshot_path: PathBuf,
-    /// The index of the last applied entry.
+    /// Publishes the index of the last applied entry.
     applied_index_sender: Arc<watch::Sender<u64>>,
     /// Keeps applied entries for lagging replicas after the log is purged.
     archive: Option<GroupArchive>,
@@ -78,8 +82,8 @@ impl StateMachine {
         }
     }
 
-    /// Calls `read_table` with a consistent view of the tables and the index of the last entry applied to
-    /// that view. Blocks.
+    /// Calls `read_table` with a consistent view of the tables, and with the index of the last
+    /// entry applied to that view. Blocks.
     pub(crate) fn read<R>(
         &self,
         read_table: impl FnOnce(&dyn Table, u64) -> Result<R, TableError>,
@@ -109,12 +113,11 @@ impl StateMachine {
         Ok((table, applied_log_id.map_or(0, |log_id| log_id.index)))
     }
 
-    /// Returns a reference to the tables. They stay open until the last reference is dropped.
+    /// Returns a shared handle to the tables. They stay open until the last handle is dropped.
     pub(crate) fn tables(&self) -> Arc<GroupTables> {
         Arc::clone(&self.tables)
     }
 
-    /// Subscribes to the index of the last applied entry.
     pub(crate) fn subscribe_applied(&self) -> watch::Receiver<u64> {
         self.applied_index_sender.subscribe()
     }
@@ -176,8 +179,8 @@ impl StateMachine {
             .filter(|snapshot| snapshot.meta.last_log_id.is_some()))
     }
 
-    /// Creates a snapshot, and then takes a checkpoint, so that everything in the snapshot is
-    /// durable. That is required because openraft purges the log up to the snapshot.
+    /// Creates a snapshot, and then takes a checkpoint. Everything in the snapshot must be durable,
+    /// because openraft purges the log up to the snapshot.
     fn checkpoint_and_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let frozen_snapshot = self.create_lazy_snapshot()?;
         self.tables.checkpoint()?;

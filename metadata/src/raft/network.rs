@@ -1,11 +1,13 @@
-//! Implements openraft's network traits over the metadata service's TCP transport. All groups share
-//! the connections to each peer process. A *link* is a connection that is reopened on demand.
+//! Implements openraft's network traits over the metadata service's TCP transport. All Raft groups
+//! share the connections to each peer process. A *link* is a connection that is reopened on demand.
 //!
 //! Each replica has an *incarnation*, an id that changes when its database is recreated. A peer is
 //! accepted as a member only if its incarnation matches the one in the Raft membership.
 //!
-//! The peer's address is taken from this process's configuration if it is listed there, so that a
-//! replica can change its address. Otherwise the address comes from the membership.
+//! A peer's address in this process's configuration takes precedence over the one in the Raft
+//! membership. This lets a replica change its address.
+//!
+//! In openraft, a *vote* is a term and a replica id. It identifies a leader or a candidate.
 
 mod append;
 mod catch_up;
@@ -95,7 +97,7 @@ impl PeerLinks {
         }
     }
 
-    /// Returns the link to a member.
+    /// Returns the link to a member for everything except large batches of entries.
     pub(crate) fn control_link(
         &self,
         replica_id: u64,
@@ -111,8 +113,8 @@ impl PeerLinks {
         replica_id: u64,
         replica: &Replica,
     ) -> Result<Arc<PeerConnections>, InvalidAddress> {
-        // Groups may temporarily record different addresses for a replica. Prefer the configured
-        // address, so that one connection serves all groups.
+        // The memberships of different groups may temporarily disagree on a replica's address.
+        // Prefer the configured address, so that one connection serves all groups.
         let address: HostPort = match self.configured_addresses.get(&replica_id) {
             Some(address) => address.clone(),
             None => replica
@@ -146,7 +148,7 @@ impl PeerLinks {
 /// Creates openraft's network clients for one group.
 pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 
-/// State shared by the network clients of one Raft group, of which there is one per peer.
+/// State shared by all of one Raft group's network clients. There is one client per peer.
 pub(super) struct GroupNetwork {
     group_id: u16,
     links: Arc<PeerLinks>,
@@ -264,8 +266,9 @@ impl Client {
         Ok(&self.connections()?.control_link)
     }
 
-    /// Logs a warning if the peer has lost entries that it acknowledged. openraft itself reacts to
-    /// the same response by resetting the peer's progress and resending the entries.
+    /// Tracks what the peer has acknowledged, and logs a warning if `response` shows that the peer
+    /// has lost any of those entries. No repair is needed here, because openraft resends the
+    /// entries itself.
     fn warn_if_peer_lost_entries(
         &mut self,
         prev_log_id: Option<LogId>,
@@ -346,8 +349,8 @@ fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, C
     }
 }
 
-/// A guard that logs a timeout if it is dropped after 90% of the call's timeout has passed. Such a
-/// late drop means that openraft cancelled the call.
+/// Logs a timeout if it is dropped after 90% of a call's timeout has passed. openraft cancels a
+/// call by dropping its future, so such a late drop means that the call timed out.
 struct TimeoutLogger {
     address: HostPort,
     deadline: Instant,
@@ -389,9 +392,11 @@ fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io:
     }
 }
 
-/// Whether a candidate with an older log is the only reason that a vote request was rejected. That
-/// is the case if the peer's log is older than the requester's, and the peer has voted for a
-/// higher-ranked candidate (typically itself) that has not won.
+/// Whether a vote request was rejected only because of a candidate with an older log. This is the
+/// case if both of these hold:
+///
+/// - The peer's log is older than the requester's.
+/// - The peer has voted for a higher-ranked candidate, typically itself, that has not won.
 fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed
@@ -589,8 +594,8 @@ mod tests {
         is_installed: bool,
     }
 
-    /// A mock replica that receives a 30-byte snapshot. The first time that the third chunk
-    /// arrives, the mock drops the connection without storing it.
+    /// A mock replica that receives a 30-byte snapshot in three chunks. On the first arrival of the
+    /// third chunk, it discards the chunk and drops the connection.
     async fn mock_snapshot_receiver(listener: TcpListener, received: Arc<Mutex<ReceivedSnapshot>>) {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (identity, received) = (test_identity(), Arc::clone(&received));

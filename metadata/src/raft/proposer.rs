@@ -1,5 +1,5 @@
-//! Batches commands: those that arrive while the previous Raft entry is in flight are proposed
-//! together as one entry.
+//! Proposes commands to Raft in batches. Commands that arrive while the previous log entry is in
+//! flight share the next entry.
 //!
 //! This module checks that each command decodes, but does not otherwise interpret it.
 
@@ -23,7 +23,7 @@ const COMMANDS_PER_ENTRY_MAX: usize = 512;
 pub(super) struct Proposer {
     pub(super) group: MetaGroupId,
     pub(super) raft: Raft,
-    /// Time until an entry is committed by a majority.
+    /// Time from proposing an entry until it is committed and applied.
     pub(super) commit_latency: Arc<Histogram>,
 }
 
@@ -113,8 +113,9 @@ impl Proposer {
         let write_result = tokio::select! {
             biased;
             write_result = self.raft.client_write(batch_builder.build()) => write_result.ok(),
-            // openraft may never respond after a leader change: a snapshot may replace the entry,
-            // or this replica may have left the group.
+            // openraft may never respond after a leader change, because a snapshot may replace the
+            // entry or this replica may leave the group. So also stop waiting if leadership
+            // changes.
             _ = metrics_receiver.wait_for(|current_metrics| current_metrics.vote != vote || current_metrics.state != ServerState::Leader) => None,
         };
         if write_result.is_some() {
@@ -141,8 +142,9 @@ impl Proposer {
                     );
                 }
             }
-            // The outcome is unknown even if openraft reports another leader: an entry truncated
-            // from this replica's log may survive in another replica's log, and be committed later.
+            // The outcome is unknown even if openraft reports another leader. An entry that was
+            // truncated from this replica's log may survive in another replica's log, and be
+            // committed later.
             Some(Replies::None) | None => respond_to_all_with_error(
                 self.group.0,
                 reply_targets,

@@ -1,11 +1,12 @@
 //! Linearizable reads. Each read needs a *round* of Raft's read index protocol, in which a majority
-//! confirms the leader. Reads that arrive during a round share the next one. No round waits for
-//! disk I/O ([`GroupLiveness::confirm_leadership`]).
+//! confirms the leader. Reads that arrive during a round share the next one. A round does not wait
+//! for disk I/O; see [`GroupLiveness::confirm_leadership`].
 //!
 //! After the round, reads are served from the local tables on a blocking thread.
 //!
-//! Storage nodes constantly send background queries, which read hundreds of rows each. Those
-//! queries run on a few separate threads, so that they never delay client reads.
+//! Storage nodes constantly send background queries for repair, scrub and garbage collection. Each
+//! reads hundreds of rows. They run on a few separate threads, so that they never delay client
+//! reads.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_cluster_read_response, enqueue_response, mark_for_flush};
@@ -31,8 +32,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum number of queued background reads. Further reads are rejected as busy.
 const BACKGROUND_QUEUE_MAX: usize = 4096;
-/// Threads for background reads: enough to keep a disk busy, and few enough to leave CPUs for
-/// clients.
+/// Number of threads for background reads. It is enough to keep a disk busy, while leaving CPUs
+/// free for client reads.
 const BACKGROUND_THREAD_COUNT: usize = 8;
 
 /// A linearizable read.
@@ -99,7 +100,8 @@ impl ReadServer {
     }
 }
 
-/// Confirms leadership for each round of reads, and then dispatches or rejects them.
+/// Confirms leadership once per batch of reads, and then dispatches the batch. Rejects it if
+/// leadership is not confirmed.
 async fn confirm_and_dispatch(
     (raft, liveness): (&Raft, &GroupLiveness),
     mut read_receiver: mpsc::Receiver<PendingRead>,
@@ -165,8 +167,8 @@ impl ReadExecutor {
         }
     }
 
-    /// Executes each background read separately, so that no response waits for another. Rejects
-    /// reads that were queued for so long that the caller has timed out and will retry.
+    /// Executes each background read separately, so that no response waits for another. Rejects a
+    /// read if it was queued for so long that its caller has already timed out.
     async fn serve_background(&self, mut receiver: mpsc::Receiver<QueuedRead>) {
         let thread_permits = Arc::new(Semaphore::new(BACKGROUND_THREAD_COUNT));
         while let Some((queued_at, read)) = receiver.recv().await {

@@ -1,7 +1,8 @@
-//! Request outcomes, and their delivery to a connection's outbox or to a local caller.
+//! Delivers the outcome of a request to a local caller, or to a connection's outbox (its send
+//! queue).
 //!
-//! Responses are queued, so that the caller can send many responses with one flush per connection.
-//! Every accepted request gets exactly one response while its connection is open.
+//! Responses are only queued here, so that the caller can send many of them with one flush per
+//! connection. Every accepted request gets exactly one response while its connection is open.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -57,9 +58,11 @@ pub(crate) type CommandOutcome = Result<CommandReply, RequestError>;
 /// The reply to a command.
 pub(crate) enum CommandReply {
     Index(IndexReply),
-    /// The reply of group 0 (the cluster configuration group), and a fence number. A fence is a
-    /// change that group 0 forwards to all other groups. The client gets the reply only after they
-    /// have committed that fence. The number is 0 if the command caused no fence.
+    /// The reply of group 0 (the cluster configuration group), and a fence number.
+    ///
+    /// A fence is a change that group 0 forwards to all other groups. The client gets the reply
+    /// only after all groups have committed that fence. The number is 0 if the command caused no
+    /// fence.
     Cluster(ClusterReply, u64),
 }
 
@@ -80,8 +83,8 @@ pub(crate) struct ReadReplyTo {
     pub(crate) max_feature_level: Level,
 }
 
-/// Queues a response, or `oversize_error` if the response does not fit in a message, so that the
-/// client does not wait in vain.
+/// Queues a response. If it does not fit in a message, queues `oversize_error` instead, so that the
+/// client does not wait until it times out.
 pub(crate) fn enqueue_response<T: Serialize>(
     outbox: &Outbox,
     request_id: u64,
@@ -95,9 +98,9 @@ pub(crate) fn enqueue_response<T: Serialize>(
     }
 }
 
-/// Queues the response to a read of group 0. The cluster map and the status grow with the cluster.
-/// Clients at feature level `LARGE_RESPONSES_LEVEL` or later therefore accept responses above the
-/// normal message size limit.
+/// Queues the response to a read of group 0. Such a response can exceed the normal message size
+/// limit, because the cluster map and the status grow with the cluster. Only clients at feature
+/// level `LARGE_RESPONSES_LEVEL` or later accept a larger response.
 pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
     outbox: &Outbox,
     request_id: u64,

@@ -1,6 +1,8 @@
-//! A metadata group's tables, including Raft's own rows: the last applied entry and the membership.
-//! Group 0 (the cluster configuration group) uses sled. The other groups, which hold the object
-//! index, use fjall.
+//! The key-value tables of one metadata group's state machine. They include two rows for Raft
+//! itself: the last applied log id and the membership.
+//!
+//! Group 0 holds the cluster configuration, and is stored in sled. The other groups hold the object
+//! index, and are stored in fjall.
 
 use crate::raft_types::{
     CommandBatch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership,
@@ -86,7 +88,6 @@ impl GroupTables {
             Self::Index(store) => store.freeze(),
         }
     }
-    /// Applies log entries in order.
     pub(crate) fn apply(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut last_log_id = None;
@@ -167,8 +168,8 @@ impl GroupTables {
         }
     }
     /// If the tables are damaged in a way that a copy from another replica can repair, returns a
-    /// description of the damage. Always `None` for group 0: its tables share a database with the
-    /// Raft log, and are not checked separately.
+    /// description of the damage. Always returns `None` for group 0, whose tables are part of the
+    /// Raft log's database and are not checked separately.
     pub(crate) fn repairable_damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
@@ -185,8 +186,8 @@ impl GroupTables {
             }
         }
     }
-    /// If full memtables are waiting to be flushed, returns how long they have waited without any
-    /// flush completing.
+    /// Returns how long full memtables have been waiting without any flush completing, or zero if
+    /// none are waiting.
     pub(crate) fn flush_stall_duration(&self, now: Instant) -> Duration {
         match self {
             Self::Cluster(_) => Duration::ZERO,
@@ -200,8 +201,8 @@ pub(crate) fn tables_dir(replica_dir: &Path, group: u16) -> PathBuf {
     replica_dir.join(format!("group-{group}"))
 }
 
-/// Returns the number of metadata groups, other than group 0, that have tables in a replica's
-/// directory, including those created by splits.
+/// Counts the metadata groups that have a table directory under `replica_dir`. This excludes group
+/// 0, and includes groups created by splits.
 pub fn count_object_metadata_groups(replica_dir: &Path) -> usize {
     let entries = fs::read_dir(replica_dir).into_iter().flatten().flatten();
     let parse_group_number = |entry: fs::DirEntry| {
@@ -238,7 +239,7 @@ pub(crate) fn last_applied_id(table: &(impl Table + ?Sized)) -> Result<Option<Lo
     read_raft_row(table, APPLIED_KEY)
 }
 
-/// Returns the members and their addresses, as of the last applied entry.
+/// Returns each member's address by replica id, as of the last applied entry.
 pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, String>, TableError> {
     let stored_membership =
         read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY)?.unwrap_or_default();
@@ -249,8 +250,8 @@ pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, Str
         .collect())
 }
 
-/// Overwrites the membership in tables that were restored from a backup. The new membership gets
-/// the log id of the last applied entry, which is returned. Members not in `voters` are learners.
+/// Overwrites the membership in restored tables. Members that are not in `voters` become learners.
+/// The new membership takes the log id of the last applied entry. Returns that log id.
 pub(crate) fn replace_membership(
     table: &mut impl TableMut,
     voters: BTreeSet<u64>,
@@ -274,7 +275,7 @@ fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
     postcard::to_stdvec(value).map_err(|error| TableError::Corrupt(error.to_string()))
 }
 
-/// Reads one of Raft's own rows.
+/// Reads one of the rows that hold Raft's state: `APPLIED_KEY` or `MEMBERSHIP_KEY`.
 pub(super) fn read_raft_row<T: DeserializeOwned>(
     table: &(impl Table + ?Sized),
     key: &[u8],

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// The heartbeat interval. The actual gap can be up to 1.5 times as long.
+    /// The actual gap between heartbeats can be up to 1.5 times this long.
     pub heartbeat_interval: Duration,
     /// A follower starts an election once the leader has been silent for `election_max` plus a
     /// random delay. The delay is between `election_min` and `election_max`.

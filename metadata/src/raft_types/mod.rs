@@ -1,8 +1,8 @@
 //! The types that openraft is instantiated with.
 //!
-//! A log entry carries a batch of encoded envelopes (commands with their ids). The leader checks
-//! that each envelope decodes before proposing it. Replication and the log store treat the bytes as
-//! opaque, and the state machine decodes them.
+//! A log entry carries a batch of encoded envelopes. An envelope is a command together with its id.
+//! The leader checks that each envelope decodes before proposing it. Replication and the log store
+//! treat the bytes as opaque, and the state machine decodes them.
 
 mod runtime;
 mod snapshot;
@@ -41,7 +41,7 @@ pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Replica>;
 /// A member of a Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Replica {
-    /// Address and port.
+    /// `HOST:PORT`.
     pub address: String,
     /// Identifies the replica's local database. If the database is lost and recreated, it gets a
     /// new incarnation, and the replica is no longer accepted as this member.
@@ -66,7 +66,6 @@ pub(crate) const ENVELOPE_BYTES_MAX: usize =
 pub struct CommandBatch(Bytes);
 
 impl CommandBatch {
-    /// Returns the encoded length.
     pub(crate) fn encoded_len(&self) -> usize {
         self.0.len()
     }
@@ -169,11 +168,12 @@ pub enum Replies {
     /// The entry carried no batch.
     #[default]
     None,
-    /// Replies of a metadata group other than group 0.
+    /// Replies of a metadata group that stores objects (any group but 0).
     Index(Vec<IndexReply>),
-    /// Replies of group 0, each with a fence number. A fence is a change that group 0 forwards to
-    /// all other groups, which must commit it before the reply is sent. The number is 0 if there is
-    /// no fence.
+    /// Replies of group 0 (the cluster configuration group), each with a fence number.
+    ///
+    /// A fence is a change that group 0 forwards to all other groups. They must commit it before
+    /// the reply is sent. The number is 0 if the command caused no fence.
     Cluster(Vec<(ClusterReply, u64)>),
 }
 

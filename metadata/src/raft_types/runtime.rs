@@ -1,9 +1,10 @@
 //! Tokio as openraft's runtime, with supervision of the tasks that openraft spawns.
 //!
-//! openraft does not notice when one of its tasks panics: a group without its core task still
-//! reports being the leader, and a follower whose replication task has died receives no more
-//! entries. With this runtime, each task inherits the [`Supervisor`] of the task that spawned it,
-//! and reports panics to that supervisor.
+//! openraft does not notice when one of its tasks panics. A group whose core task has died still
+//! reports being the leader. A follower whose replication task has died receives no more entries.
+//!
+//! With this runtime, each task inherits the [`Supervisor`] of the task that spawned it, and
+//! reports panics to that supervisor.
 
 use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
@@ -69,7 +70,8 @@ impl AsyncRuntime for SupervisedRuntime {
         T::Output: OptionalSend + 'static,
     {
         let supervisor = SUPERVISOR.try_with(Supervisor::clone).unwrap_or_default();
-        // Boxed, because openraft's futures are large and each wrapper would hold another copy.
+        // Box the future. openraft's futures are large, and each wrapping future would otherwise
+        // hold another copy.
         tokio::spawn(supervisor.supervise(Box::pin(future)))
     }
 

@@ -1,11 +1,12 @@
-//! Snapshots and incremental backups in transit. They are streamed in chunks from a frozen
-//! (point-in-time) view of the tables, and received into a file. Only a few chunks are in memory at
-//! a time, regardless of the snapshot's size.
+//! Streams snapshots and incremental backups between processes. The sender reads chunks from a
+//! frozen (point-in-time) view of the tables, and the receiver writes them to a file. Only a few
+//! chunks are in memory at a time, regardless of the snapshot's size.
 //!
 //! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own snapshot transport. That
 //! transport is not used, so those implementations return errors. Data moves through
-//! [`SnapshotStream::next_chunk`] and [`SnapshotStream::append`] instead. No checksum is added
-//! here, since the snapshot format has its own.
+//! [`SnapshotStream::next_chunk`] and [`SnapshotStream::append`] instead.
+//!
+//! No checksum is added here, since the snapshot format has its own.
 
 use crate::table::{Table, TableError, write_snapshot};
 use bytes::Bytes;

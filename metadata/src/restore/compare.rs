@@ -1,10 +1,11 @@
 //! Compares the restored stripe table with the shards on the data disks. Both are read in stripe id
 //! order and merged, so memory use is bounded.
 //!
-//! A stripe's row can have *overrides*: locations of individual shards that differ from those in
-//! the cluster map. If a shard is not where the restored metadata expects it, the row's overrides
-//! are corrected. Stripes that are on the disks but have no row are counted and reported, but never
-//! modified.
+//! The cluster map assigns each shard a *home disk*. A stripe's row can have *overrides*, which
+//! record shards that are stored elsewhere. If a shard is not where the restored metadata expects
+//! it, the row's overrides are corrected.
+//!
+//! Stripes that are on the disks but have no row are counted and reported, but never modified.
 
 use super::{RestoreError, backup_error};
 use crate::raft::GroupTables;
@@ -90,9 +91,11 @@ impl RowCursor<'_> {
     }
 }
 
-/// Compares the disks with the stripe tables of all metadata groups but group 0, and corrects the
-/// rows' overrides. The groups are merged in one pass, because after a split a stripe can have rows
-/// in several of them.
+/// Compares the disks with the stripe tables, and corrects the rows' overrides. `tables_by_group`
+/// starts at metadata group 1, since group 0 has no stripes.
+///
+/// All groups are merged in one pass, because a stripe can have rows in several groups after a
+/// group has been split.
 pub(super) fn reconcile_with_disks(
     tables_by_group: &[GroupTables],
     map: &ClusterMap,
@@ -210,9 +213,8 @@ fn locate_shards(
     (overrides, readable_shard_count)
 }
 
-/// Reports the stripes that are on the disks but have no stripe row, unless the tables show that
-/// they are garbage. Stops before `end_stripe_id`, or at the end of `shards_on_disks` if `end_stripe_id` is
-/// `None`.
+/// Reports the stripes that are on the disks but have no row, except those that the tables show to
+/// be garbage. Stops before `end_stripe_id`. If that is `None`, consumes all of `shards_on_disks`.
 fn report_unknown_stripes(
     tables_by_group: &[GroupTables],
     end_stripe_id: Option<StripeId>,
@@ -229,8 +231,8 @@ fn report_unknown_stripes(
             found_shard_mask |= 1 << shard.index.get();
         }
         let origin_group = first_shard.stripe.meta_group;
-        // Stripes that store metadata backups belong to none of these groups, and never have rows.
-        // Do not report them.
+        // Stripes that store metadata backups do not belong to any group in `tables_by_group`, and
+        // never have rows. Do not report them.
         let is_from_object_metadata_group =
             (1..=tables_by_group.len()).contains(&usize::from(origin_group.0));
         let mut is_known_garbage = true;
@@ -246,8 +248,8 @@ fn report_unknown_stripes(
         }
         if !is_known_garbage {
             totals.newer_stripe_count += 1;
-            // Without its row, the stripe's number of data shards is unknown. If the stripe is
-            // readable, the number of shards found is an upper bound on it.
+            // Without its row, the stripe's number of data shards is unknown. A readable stripe has
+            // no more data shards than the number of shards found, so use that as an upper bound.
             let data_shards_max = u64::from(found_shard_mask.count_ones()).min(DATA_SHARDS as u64);
             totals.newer_bytes +=
                 data_shards_max * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));

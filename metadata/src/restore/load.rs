@@ -1,5 +1,5 @@
-//! Fills a group's empty tables from backups: first the group's last full snapshot, then each later
-//! incremental backup.
+//! Fills a metadata group's empty tables from backups. Loads the group's last full snapshot, and
+//! then applies each later incremental backup.
 
 use super::RestoreError;
 use super::backup_error;
@@ -9,7 +9,8 @@ use std::io::{self, Read};
 use tenfour_metadata_client::backup::{BackupChain, GroupSnapshot};
 use tenfour_types::MetaGroupId;
 
-/// Opens a group's snapshot stream, given the backup's number and the snapshot's catalogue entry.
+/// Opens the stream of one group's snapshot. Takes the backup's number, and the snapshot's entry in
+/// that backup's catalogue.
 pub type OpenSnapshot<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn Read + Send>> + 'a;
 
 /// Loads one group's tables. Each snapshot stream is verified by its own checksums while it is

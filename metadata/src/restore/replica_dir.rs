@@ -1,8 +1,9 @@
-//! Staging and installation of a restored metadata replica's directory.
+//! The directories of a metadata restore. A restored replica is built in a staging directory, and
+//! is then installed, that is, moved into the replica directory.
 //!
-//! The replica is normally built in a sibling of its directory, and installed by one rename. A
-//! mount point cannot be renamed. In that case the replica is built in a subdirectory, and its
-//! entries are moved into the mount point one at a time.
+//! The staging directory is normally a sibling of the replica's directory, and is installed by one
+//! rename. A mount point cannot be renamed. In that case the staging directory is inside the mount
+//! point, and its entries are moved up one at a time.
 //!
 //! The last two entries to move are the replica's identity file and then the restore's marker file
 //! (`MARKER_FILE`). A directory without an identity file is not a replica, so starting the metadata
@@ -22,7 +23,8 @@ const STAGING_NAME: &str = "restoring";
 /// This file identifies the restore that built its directory. It is written once all replicas have
 /// been built.
 const MARKER_FILE: &str = "restored";
-/// A directory that is moved aside is named with this prefix, followed by a timestamp.
+/// The name of a directory that holds moved-aside contents includes this prefix, followed by a
+/// timestamp.
 const MOVED_ASIDE_PREFIX: &str = "before-";
 /// The directory that `mkfs` creates. A mount point that holds nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -51,7 +53,8 @@ impl<'a> ReplicaDir<'a> {
         }
     }
 
-    /// Lists the directory. In a mount point, omits `lost+found` and the restore's own directories.
+    /// Lists the directory. In a mount point, omits `lost+found`, the staging directory and
+    /// moved-aside contents.
     fn list_replica_entries(&self) -> Result<Vec<OsString>, RestoreError> {
         let mut names = list_names(self.dir)?;
         if self.is_mount_point {
@@ -63,8 +66,8 @@ impl<'a> ReplicaDir<'a> {
         Ok(names)
     }
 
-    /// Whether the directory is missing or empty. In a mount point, `lost+found` and the restore's
-    /// own directories are ignored.
+    /// Whether the directory is missing or empty, not counting the entries that
+    /// `list_replica_entries` omits.
     pub(super) fn is_vacant(&self) -> Result<bool, RestoreError> {
         Ok(self.list_replica_entries()?.is_empty())
     }
@@ -112,8 +115,8 @@ impl<'a> ReplicaDir<'a> {
     }
 }
 
-/// Lists a directory; empty if it does not exist. The identity file and then the marker file come
-/// last, so that `move_entries` moves them last.
+/// Returns the names in a directory, or an empty list if it does not exist. The list ends with the
+/// identity file and then the marker file, so that `move_entries` moves them last.
 fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,11 +1,14 @@
-//! Builds one restored metadata replica: loads each Raft group's tables, prepares them for restart,
-//! and initializes each group's log to start after the last applied entry. Group 0 holds the
-//! cluster configuration, and the other groups hold object metadata.
+//! Builds one restored metadata replica, from a backup or from a surviving replica. Loads each Raft
+//! group's tables, prepares them for restart, and initializes each group's log to start after the
+//! last applied entry. Group 0 holds the cluster configuration, and the other groups hold object
+//! metadata.
 //!
-//! A child group (one created by a split) is restored from its own tables if it has any, and
-//! otherwise from its parent's tables as of the split. On a surviving replica, the parent may not
-//! have applied the split yet. The child is then "unstarted": it starts after the restart, once the
-//! parent has applied the split (`metadata/src/server/splits/follow.rs`).
+//! A group created by a split is called a child. It is restored from its own tables if it has any.
+//! Otherwise it is restored from its parent's tables as of the split.
+//!
+//! On a surviving replica, the parent may not have applied the split yet. The child is then left
+//! *unstarted*. It starts after the restart, once the parent has applied the split
+//! (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{
@@ -97,7 +100,7 @@ impl StagedReplica {
         }
     }
 
-    /// Loads the groups created by splits, as listed in the restored group 0.
+    /// Loads the child groups that the restored group 0 lists.
     fn load_split_groups(&mut self, survivor: &SurvivingReplica) -> Result<(), RestoreError> {
         let Some(cluster_tables) = self.tables_by_group_id.first() else {
             return Ok(());
@@ -136,7 +139,8 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Prepares the loaded tables for restart, with the rebuilt replicas as voters.
+    /// Prepares the loaded tables for restart, and makes the replicas in `rebuilt_locations` the
+    /// Raft voters.
     pub(super) fn prepare_for_restart(
         &self,
         source: &RestoreSource<'_>,
@@ -151,10 +155,9 @@ impl StagedReplica {
             ),
             RestoreSource::Replica(_) => (None, Vec::new()),
         };
-        // A fence is a numbered change that group 0 forwards to all other groups. In a backup, all
-        // groups have committed the same fences. On a surviving replica, some groups may be behind
-        // others. Collect each group's last committed fence, so that forwarding can resume after
-        // it.
+        // A fence is a numbered change that group 0 forwards to all other groups. Collect each
+        // group's last committed fence, so that forwarding can resume after it. This is needed only
+        // for a surviving replica. In a backup, all groups are at the same fence.
         let mut last_fences = Vec::new();
         let started_groups = (0..)
             .zip(&self.tables_by_group_id)
@@ -204,9 +207,9 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Sets where fence forwarding resumes for each unstarted child group: after the fence that
-    /// announces its split. That fence must be among those that group 0 has yet to deliver to the
-    /// parent. Returns the first group for which forwarding cannot resume, if any.
+    /// Makes group 0 resume forwarding fences to each unstarted child after the fence that created
+    /// that child. That fence is looked up in the parent's pending fences. Returns the first group
+    /// for which this fails, if any.
     fn restore_child_fence_positions(
         &self,
         cluster_tables: &mut dyn TableMut,
@@ -233,8 +236,8 @@ impl StagedReplica {
         Ok(None)
     }
 
-    /// Compares the stripe rows with the shards on the disks, and corrects the recorded shard
-    /// locations (placement overrides).
+    /// Compares the stripe metadata with the shards found on the disks, and corrects the recorded
+    /// location of any shard that has moved. Skips the comparison if `shards` is `None`.
     pub(super) fn reconcile_with_disks(
         &self,
         shards: Option<&mut dyn Iterator<Item = StoredShard>>,
@@ -265,9 +268,9 @@ impl StagedReplica {
         Ok(totals)
     }
 
-    /// Initializes each group's Raft log. The log is empty and counts as purged up to the last
-    /// entry that the tables have applied. The stored vote has that entry's term. Unstarted child
-    /// groups get no log, which marks them as not started.
+    /// Creates an empty Raft log for each group. The log is marked as purged up to the last applied
+    /// entry, and the stored vote is set to that entry's term and leader. Unstarted children get no
+    /// log, which is how they are recognized after the restart.
     pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
         for (group_id, tables) in (0..).zip(&self.tables_by_group_id) {
             tables

@@ -1,9 +1,10 @@
 //! Reads the only surviving metadata replica (the survivor) after the others are permanently lost.
 //!
 //! The survivor's Raft logs may end with entries that it does not know to be committed. Some of
-//! those entries may have been committed and acknowledged, so all of them are applied. Entries that
-//! only the other replicas had are lost. Opening the survivor modifies its directory no more than a
-//! normal start would.
+//! them may in fact have been committed and acknowledged to clients, so the restore applies all of
+//! them. Entries that only the other replicas had are lost.
+//!
+//! Opening the survivor modifies its directory no more than a normal start would.
 
 use super::RestoreError;
 use crate::raft::{GroupTables, last_applied_id, members, tables_dir};
@@ -21,8 +22,8 @@ use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 /// Number of log entries read and applied per batch.
 const BATCH_ENTRIES: u64 = 256;
 
-/// Returns the status of the replicas that respond at the configured addresses, without needing a
-/// leader. Returns `None` if none responds.
+/// Returns the status of the replicas that respond at the configured addresses, or `None` if none
+/// responds. This works without a leader.
 pub async fn query_running_replicas(config: &MetadataConfig) -> Option<MetadataStatus> {
     Metadata::unconnected(config).status().await.ok()
 }
@@ -162,7 +163,7 @@ impl SurvivingReplica {
         self.identity.cluster
     }
 
-    /// Returns the initial number of metadata groups, not counting group 0.
+    /// Returns the number of metadata groups at bootstrap, not counting group 0.
     pub(super) fn initial_object_group_count(&self) -> u16 {
         self.identity.index_groups
     }
@@ -173,7 +174,8 @@ impl SurvivingReplica {
             .map(|surviving_group| &surviving_group.tables)
     }
 
-    /// Copies a group into empty `destination_tables`, and replays the rest of its log. Blocks.
+    /// Copies a group's tables into the empty `destination_tables`, and then applies the group's
+    /// remaining log entries to the copy. Blocks.
     pub(super) fn copy_to(
         &self,
         group_id: u16,
@@ -189,7 +191,8 @@ impl SurvivingReplica {
         self.replay_log(group_id, destination_tables, u64::MAX)
     }
 
-    /// Like `copy_to`, for a child group: one created by splitting a parent group. Blocks.
+    /// Like `copy_to`, but for a child group, which was created by splitting a parent group.
+    /// Blocks.
     ///
     /// If the child has not started on this replica, its state is derived from the parent's tables
     /// and log. `parent_tables` must hold the parent's fully replayed state.
@@ -229,8 +232,8 @@ impl SurvivingReplica {
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
             })
         };
-        // Start from stored tables that have applied nothing after the split's log entry: either
-        // the copy of the parent that was made for the split, or the parent's own tables.
+        // Start from tables that have applied nothing after the split's log entry. First try the
+        // copy of the parent that was made for the split, and then the parent's own tables.
         let split_copy = self.open_split_copy(child).map_err(to_error)?;
         for source_tables in split_copy
             .iter()
@@ -257,8 +260,8 @@ impl SurvivingReplica {
         Err(RestoreError::SurvivorLagging(child))
     }
 
-    /// Opens the copy of the parent's tables that a split prepared for a child that has not
-    /// started. Returns `None` if the copy is missing or damaged.
+    /// A split prepares a copy of the parent's tables, from which the child will start. Opens that
+    /// copy, or returns `None` if it is missing or damaged.
     fn open_split_copy(&self, child: MetaGroupId) -> Result<Option<GroupTables>, TableError> {
         if !tables_dir(&self.dir, child.0).exists() {
             return Ok(None);

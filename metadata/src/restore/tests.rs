@@ -1,6 +1,6 @@
-//! Tests of restoring the metadata service from its only surviving replica (the survivor). The
-//! survivor's Raft log is ahead of its tables: it holds unapplied `StartBackup` commands, or a
-//! group split whose child group has not started.
+//! Tests of restoring the metadata service from its only surviving replica (the survivor). In these
+//! tests the survivor's Raft log is ahead of its tables. It holds either unapplied `StartBackup`
+//! commands, or a group split whose child group has not started.
 
 use super::*;
 use crate::raft::{GroupTables, tables_dir};
@@ -118,7 +118,7 @@ async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
     }
 }
 
-/// A stopped replica's store, for appending log entries directly.
+/// A stopped replica's database, to which tests append log entries directly.
 struct StoppedReplica {
     dir: PathBuf,
     database: Arc<Database>,

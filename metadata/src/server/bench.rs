@@ -1,7 +1,8 @@
-//! On-disk metadata groups without the rest of a replica, for benchmarks. `tenfour bench scale`
-//! fills such groups to measure how costs grow with size. `tenfour-chaos split` uses this module to
-//! add objects to stopped replicas. After a restart, those replicas continue from the last entry
-//! applied here.
+//! On-disk metadata groups without the rest of a replica, for benchmarks.
+//!
+//! `tenfour bench scale` fills such groups to measure how costs grow with size. `tenfour-chaos
+//! split` uses this module to add objects to stopped replicas. After a restart, those replicas
+//! continue from the last entry applied here.
 //!
 //! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
@@ -34,7 +35,7 @@ pub const OBJECT_GROUP_ID: MetaGroupId = MetaGroupId(1);
 /// Commands per log entry, typical of batching under many concurrent writers.
 const COMMANDS_PER_ENTRY: usize = 16;
 
-/// A response and its cost.
+/// A query's response, and the cost of producing it.
 pub struct MeasuredResponse<A> {
     pub response: A,
     /// Time to read and encode the response.
@@ -118,7 +119,6 @@ impl ObjectGroup {
         tables_dir(dir, OBJECT_GROUP_ID.0)
     }
 
-    /// The index of the last entry that was applied.
     pub fn last_applied_index(&self) -> u64 {
         self.0.last_applied_log_id.map_or(0, |last| last.index)
     }
@@ -196,8 +196,9 @@ impl ClusterGroup {
             .apply(&commands.iter().map(to_envelope).collect::<Vec<_>>())
     }
 
-    /// Applies group 0's pending change notifications (fences) to `object_group`, as the leader
-    /// would. `object_group` must be the cluster's only other metadata group.
+    /// Applies the pending fences to `object_group`, as the leader would. A fence is a change that
+    /// group 0 forwards to the other groups. `object_group` must be the cluster's only other
+    /// metadata group.
     pub fn apply_fences(&mut self, object_group: &mut ObjectGroup) -> io::Result<()> {
         let fences_result = self
             .group_state
@@ -257,8 +258,8 @@ impl ClusterGroup {
             .map_err(io::Error::other)
     }
 
-    /// Records a heartbeat as arriving `leader_uptime` after the start of leadership, and returns
-    /// its encoded size.
+    /// Records a storage node's heartbeat as if it arrived `leader_uptime` after the start of
+    /// leadership. Returns the heartbeat's encoded size.
     pub fn record_heartbeat(
         &self,
         heartbeat: Heartbeat,

@@ -1,9 +1,12 @@
-//! Each replica keeps a decoded, in-memory copy of the state of the cluster configuration group
-//! (group 0). After a log entry is applied, this module determines which parts of that copy must be
-//! decoded again. The cluster map and the config can be large, and most entries change neither.
+//! Determines which parts of the cached cluster state a Raft log entry has changed.
 //!
-//! Group 0 announces every new map or config to the other metadata groups with a fence: a numbered
-//! notification that each of them commits. The recent fences therefore show what has changed.
+//! Each replica keeps a decoded copy of group 0's state in memory. Group 0 is the cluster
+//! configuration group. The cluster map and the config can be large, and most entries change
+//! neither. They are therefore decoded again only if they may have changed.
+//!
+//! Group 0 announces every new map or config to the other metadata groups with a fence, which is a
+//! numbered notification that each of them commits. The recent fences therefore show what has
+//! changed.
 
 use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};
@@ -38,15 +41,16 @@ impl ChangedParts {
     ) -> Result<Self, TableError> {
         let (previous_fence, current_fence) =
             (previous.last_fence_number, current.last_fence_number);
-        // After a restore, the fence numbers do not show what has changed.
+        // A different `state_mark` or a lower fence number means that the state was bootstrapped or
+        // restored. The fences do not show what that changed.
         if previous.state_mark != current.state_mark || previous_fence > current_fence {
             return Ok(Self::ALL);
         }
         if previous_fence == current_fence {
             return Ok(Self::NOTHING);
         }
-        // Fences can be read only through `pending_fences`, which lists those that one group has
-        // not committed yet. Find a group that has committed none of the new fences.
+        // Fences can be read only through `pending_fences`, which lists those that a given group
+        // has not committed yet. Find a group that has committed none of the new fences.
         let lagging_groups = current
             .committed_fences
             .iter()

@@ -1,9 +1,9 @@
-//! This replica's view of the cluster configuration group (group 0): the cached decoded state, and
-//! the latest heartbeats of nodes and gateways.
+//! This replica's view of the cluster configuration group (group 0). It caches the decoded state,
+//! and holds the latest heartbeats of storage nodes and gateways.
 //!
-//! Only reads through [`ClusterGroupState::evaluate_query`] are linearizable: its caller first
-//! confirms leadership with Raft's read-index protocol. All other reads return what this replica
-//! has applied so far, which may be stale.
+//! Only reads through [`ClusterGroupState::evaluate_query`] are linearizable, because its caller
+//! first confirms leadership with Raft's read index protocol. All other reads return what this
+//! replica has applied so far, which may be stale.
 
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
@@ -90,8 +90,8 @@ pub(super) struct ClusterGroupState {
     versions_tx: watch::Sender<WatchedVersions>,
     /// Each node's latest heartbeat. Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
-    /// When the holder of each gateway lease last sent a heartbeat. Until the first heartbeat, this
-    /// is the time when this leader first saw the lease. Maintained only on the leader.
+    /// When each lease's holder (a gateway) last sent a heartbeat. Before the first heartbeat, this
+    /// is when the leader first saw the lease. Maintained only on the leader.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
     /// Each gateway's last report of its open object handles, with the time of its arrival, keyed
     /// by gateway name.
@@ -99,11 +99,12 @@ pub(super) struct ClusterGroupState {
     /// Cluster-wide repair throughput. Maintained only on the leader.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
-    /// How long a node may send no heartbeats before it is marked out. This copy of the setting is
-    /// only used for status reports; the failure detector enforces the timeout.
+    /// How long a node may send no heartbeats before it is marked out and its data is rebuilt
+    /// elsewhere. Used here only for status reports. The failure detector enforces the timeout.
     out_after: Option<Duration>,
     pub(super) feature_levels: FeatureLevels,
-    /// Signalled on the leader by [`ClusterQuery::RefreshTime`].
+    /// Signalled on the leader when a client sends [`ClusterQuery::RefreshTime`] to have the
+    /// current time committed.
     pub(super) time_requested: Notify,
 }
 

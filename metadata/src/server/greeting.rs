@@ -1,6 +1,6 @@
-//! The `Identify` request, with which replicas query each other without needing a leader. The
-//! response, a [`Greeting`], says whether the replica belongs to a cluster, and which members it
-//! knows of.
+//! The `Identify` request, with which metadata replicas query each other without needing a leader.
+//! The response is a [`Greeting`]. It says whether the replica belongs to a cluster, and which
+//! members it knows of.
 
 use crate::server::ReplicaCore;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,6 @@ use tenfour_metadata_client::net::{
 };
 use tenfour_types::{HostPort, Scaled};
 
-/// Timeout of a greeting request.
 pub(super) const GREET_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Delay before retrying an unresponsive replica.
 pub(super) const GREET_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,9 +20,8 @@ pub(crate) struct Greeting {
     /// Whether the replica belongs to a bootstrapped cluster.
     pub(crate) is_bootstrapped: bool,
     pub(crate) index_group_count: u16,
-    /// The id and incarnation of each member of the cluster configuration group (group 0), as known
-    /// to the replica. An incarnation is a random id that changes when a member's store is
-    /// recreated.
+    /// The replica id and incarnation of each known member of the cluster configuration group
+    /// (group 0). An incarnation is a random id that changes when a member's database is recreated.
     pub(crate) members: Vec<(u64, u128)>,
 }
 
@@ -82,7 +80,7 @@ async fn fetch_greeting_on_link(link: &Link) -> Result<PeerGreeting, LinkError> 
 /// Retries until the peer responds. For a bootstrapped peer, also waits until its greeting lists
 /// the cluster's members.
 pub(super) async fn wait_for_greeting(identity: &LinkIdentity, address: &HostPort) -> Greeting {
-    // Reuse one `Link` (a reconnecting connection), so that its backoff applies if the wrong peer
+    // Reuse one `Link` for all attempts, so that its reconnect backoff applies if the wrong peer
     // responds.
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {

@@ -1,6 +1,6 @@
-//! The Raft groups on this replica: the cluster configuration group (group 0) and the other
-//! metadata groups that the replica hosts. Groups are added by splits, and added or removed when
-//! they move between replicas.
+//! The Raft groups on this replica: the cluster configuration group (group 0), and the object
+//! metadata groups that the replica hosts. A group is added when a split creates it, or when it
+//! moves to this replica. It is removed when it moves away.
 
 use crate::raft::RaftGroup;
 use parking_lot::{Mutex, RwLock};
@@ -25,8 +25,8 @@ struct AbsentGroups {
     departed_groups: BTreeSet<u16>,
     /// Departed groups whose data has been removed.
     cleaned_up_groups: BTreeSet<u16>,
-    /// Groups that this replica must start: a message from the group's leader has shown that this
-    /// replica is a member.
+    /// Groups that this replica must start, because a message from their leader has shown that it
+    /// is a member.
     groups_to_start: BTreeSet<u16>,
 }
 

@@ -1,8 +1,10 @@
 //! Recent changes to the cluster map and the config, so that clients can receive deltas instead of
 //! full copies.
 //!
-//! Invariants: each retained delta starts at the version where the previous one ends. Together, the
-//! deltas take at most half as many bytes as the full map or config.
+//! Invariants:
+//!
+//! - Each retained delta starts at the version where the previous one ends.
+//! - Together, the deltas take at most half as many bytes as the full map or config.
 
 use serde::Serialize;
 use std::collections::VecDeque;

@@ -1,12 +1,13 @@
-//! The cluster's feature level: the version of the commands and protocols that its processes may
-//! use. The leader of group 0 (the cluster configuration group) raises it once all processes
-//! support a newer level.
+//! The cluster's feature level, which is the version of the commands and protocols that its
+//! processes may use. The leader of group 0 (the cluster configuration group) raises it once all
+//! processes support a newer level.
 //!
-//! To learn the supported levels, the leader queries the metadata replicas and reads the heartbeats
-//! of all storage nodes that are not marked out. Other clients, typically gateways, send their
-//! level when they connect. The leader sees all gateways, because each gateway connects to every
-//! replica in turn. A node that is down blocks the upgrade, since it may return with its old
-//! release.
+//! To learn the supported levels, the leader queries the metadata replicas, and reads the
+//! heartbeats of the storage nodes. A node that is down blocks the upgrade, since it may return
+//! with its old release. A node that is marked out (permanently failed) does not.
+//!
+//! Other clients, typically gateways, send their level when they connect. The leader sees all
+//! gateways, because each gateway connects to every replica in turn.
 //!
 //! After the upgrade, an older process that connects gets a version error instead of responses that
 //! it might not understand.

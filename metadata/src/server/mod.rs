@@ -2,8 +2,8 @@
 //! clients and peers. Group 0 holds the cluster configuration, and the other groups hold object
 //! metadata.
 //!
-//! The server never exits the process; that decision is its caller's. If a Raft core or a store
-//! fails, [`MetadataServer::wait_for_fatal_error`] resolves and the caller must exit.
+//! The server never exits the process itself. If a Raft group's core task or a store fails,
+//! [`MetadataServer::wait_for_fatal_error`] resolves, and the caller must then exit.
 
 #[cfg(feature = "bench")]
 pub mod bench;
@@ -78,17 +78,18 @@ pub struct MetadataServerConfig {
     pub discovered_peers: Vec<HostPort>,
     /// Data directory.
     pub dir: PathBuf,
-    /// Number of metadata groups at bootstrap, not counting group 0. Splits add more later.
+    /// Number of metadata groups at bootstrap, not counting group 0. More can be added later by
+    /// splitting a group.
     pub index_group_count: u16,
     /// Allows this replica to bootstrap a new cluster, with all of `peers` as members. The replica
     /// bootstraps only if no peer reports an existing cluster and the data directory holds no
     /// cluster state.
     pub may_bootstrap: bool,
-    /// Paths of marker files outside `dir`. The replica creates these files once the cluster is
-    /// bootstrapped, and never bootstraps again while one of them exists.
+    /// Paths of files, outside `dir`, that record that the cluster has been bootstrapped. The
+    /// replica creates them after bootstrap, and never bootstraps again while one of them exists.
     pub bootstrap_markers: Vec<PathBuf>,
-    /// If the store is lost or damaged, rejoin automatically under a newly chosen id and replace
-    /// the old member. With this option, `id` is only the replica's initial id.
+    /// Whether a replica whose store is lost or damaged rejoins automatically. It then chooses a
+    /// new id and replaces its old self in the membership, so `id` is only its initial id.
     pub replace_lost: bool,
     /// The first user of a new cluster. Required for bootstrap.
     pub root_user: Option<User>,
@@ -104,8 +105,8 @@ pub struct MetadataServerConfig {
     pub gateway_out_after: Option<Duration>,
     /// Raft timeouts and intervals.
     pub timing: RaftTiming,
-    /// Number of log entries that a group keeps from before its last checkpoint, so that slightly
-    /// lagging replicas can catch up from the log.
+    /// Number of log entries that a group keeps from before its last checkpoint (flush of its
+    /// tables). Slightly lagging replicas catch up from these entries.
     pub log_retained_entries: u64,
     /// Maximum bytes of purged log entries archived across all groups, disk space permitting. A
     /// returning replica needs no snapshot if the archive still has the entries that it lacks.
@@ -241,8 +242,9 @@ impl ReplicaCore {
         ))
     }
 
-    /// For a group that is not running on this replica, returns whether a split will create it here
-    /// from the local copy of its parent. If not, the group can only be copied from other replicas.
+    /// Whether a split will create this group here, from the local copy of its parent group. If
+    /// not, the group can only be copied from other replicas. Call this only for a group that is
+    /// not running on this replica.
     fn will_be_created_by_split(&self, view: &ClusterView, group_id: MetaGroupId) -> bool {
         let may_host = |locations: &GroupLocations| locations.may_host(group_id, self.id);
         !self.groups.has_departed(group_id.0) && view.locations.as_ref().is_none_or(may_host)
@@ -334,8 +336,8 @@ impl MetadataServer {
         self.local_addr
     }
 
-    /// Resolves with the reason when a Raft core, store or task has failed. The process must then
-    /// exit, and may be restarted.
+    /// Waits until a Raft core, store or task has failed, and returns the reason. The process must
+    /// then exit, and may be restarted.
     pub async fn wait_for_fatal_error(&self) -> String {
         let mut fatal_error_rx = self.core.fatal_error_tx.subscribe();
         match fatal_error_rx.wait_for(Option::is_some).await {
@@ -362,8 +364,8 @@ impl MetadataServer {
     }
 
     /// Requests a checkpoint of every group, without waiting for it. A checkpoint flushes the
-    /// tables, so that the log entries that they cover can be purged. Checkpoints also happen
-    /// automatically.
+    /// tables, so that the log entries already applied to them can be purged. Checkpoints also
+    /// happen automatically.
     pub async fn request_checkpoints(&self) {
         for group in self.core.groups.iter() {
             group.request_checkpoint().await;
@@ -460,7 +462,7 @@ mod tests {
         assert_failed_leader_is_replaced(RaftGroup::inject_panic).await;
     }
 
-    /// The injected task is spawned in the same way as the Raft core's replication tasks.
+    /// The panicking task is spawned in the same way as the Raft core's replication tasks.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn raft_subtask_panic_is_fatal() {
         assert_failed_leader_is_replaced(|group| {

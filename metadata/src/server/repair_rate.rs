@@ -54,8 +54,8 @@ impl RepairRate {
 
     /// Returns bytes per second, or `None` if the rate is unknown or zero.
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
-        // Exclude the idle time before repair started. The total does not change while repair is
-        // idle, so measure from the last sample whose total equals the oldest sample's.
+        // Exclude the idle time before repair started. The total stays constant while repair is
+        // idle, so start at the last sample that still has the window's initial total.
         let (last_sample, total_at_window_start) = (self.samples.back()?, self.samples.front()?.1);
         let start_sample = self
             .samples

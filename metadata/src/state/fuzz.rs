@@ -1,5 +1,5 @@
-//! Fuzz targets for the state machine's commands and rows. The unit tests also run them on the
-//! inputs in `fuzz/corpus`.
+//! Fuzz targets for the metadata state machine's commands and rows. The unit tests also run the
+//! targets on the inputs in `fuzz/corpus`.
 //!
 //! If applying a command panics or corrupts a table, every replica stops at that log entry, even
 //! after a restart. The state machine must therefore produce a reply for any sequence of commands
@@ -27,8 +27,8 @@ use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, User};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, StripeRow};
 
 const OBJECT_GROUP_ID: MetaGroupId = MetaGroupId(1);
-/// Maximum number of steps (commands or queries) per input: enough for a scenario, and few enough
-/// to run many inputs per second.
+/// Maximum number of steps per input. A step is one command or query. The limit allows a realistic
+/// scenario, yet keeps each input fast.
 const STEPS_MAX: usize = 48;
 /// Longest row key that every table backend accepts.
 const ROW_KEY_BYTES_MAX: usize = u16::MAX as usize;
@@ -40,8 +40,8 @@ const PLACEMENT_GROUPS_MAX: u32 = 8;
 const OBJECT_GROUPS_MAX: u16 = 4;
 const NODES_OR_DISKS_MAX: usize = 24;
 
-/// Runs a sequence of commands and queries against an object metadata group in which gateway leases
-/// 1 and 2 have been granted.
+/// Runs a sequence of commands and queries against a metadata group that stores objects. The group
+/// starts with two gateway leases, 1 and 2, because it accepts client commands only under a lease.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut test_group = InMemoryObjectGroup::new();
     for (fence_number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
@@ -72,8 +72,9 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     decoded_step_count > 0
 }
 
-/// Runs a sequence of commands against the cluster configuration group (group 0). Applies the
-/// resulting fences (numbered changes that group 0 forwards to the other groups) to group 1.
+/// Runs a sequence of commands against the cluster configuration group (group 0). These commands
+/// create fences, which are numbered changes that group 0 forwards to the other groups. The fences
+/// are applied to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
     let (mut cluster_tables, mut test_group) = (MemoryTable::default(), InMemoryObjectGroup::new());
     let mut decoded_step_count = 0;
@@ -227,7 +228,8 @@ impl InMemoryObjectGroup {
     }
 }
 
-/// Checks that table rows and keys round-trip. The first byte selects the type.
+/// Checks that table rows and keys survive decoding and re-encoding. The first byte of the input
+/// selects the type of row or key.
 pub fn rows(bytes: &[u8]) -> bool {
     let checks_by_type: [fn(&[u8]) -> bool; 18] = [
         check_round_trip::<GroupHead>,
@@ -463,9 +465,8 @@ mod tests {
                 },
             )
         };
-        // `first_version` is created by the first `PutVersion`, at log index 5. The four earlier
-        // entries are the two lease fences and the `PutObject`, which is applied twice to check
-        // retries.
+        // `first_version` is created by the first `PutVersion`, at log index 5. Entries 1 and 2
+        // grant the leases. Entries 3 and 4 are the `PutObject` and its retry.
         let (first_version, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
@@ -873,8 +874,8 @@ mod tests {
                 },
             ),
         ]);
-        // Regression test: a client can send any fence. A `Fence::KeySlotOwners` with too few key slots
-        // used to stop every replica.
+        // Regression test: a `Fence::KeySlotOwners` with too few key slots used to stop every
+        // replica. A client can send any fence, so this must be handled.
         let too_few_key_slots_seed = concat_steps(&[
             fence_step(3, Fence::KeySlotOwners(vec![OBJECT_GROUP_ID])),
             put_step(1, "k", 5),

@@ -1,5 +1,5 @@
-//! Row keys of each key space (`Space`). All numbers are big-endian, so that byte order matches
-//! numeric order.
+//! Builds and parses the row keys of the metadata tables. Each `Space` is a separate key space. All
+//! numbers are big-endian, so that byte order matches numeric order.
 //!
 //! If other fields follow an object key, the object key is escaped in a way that preserves order:
 //! `0x00` becomes `0x00 0xff`, and `0x00 0x00` terminates the key.
@@ -10,15 +10,19 @@ use tenfour_types::{
     ShardIndex, StripeId, UploadId, VersionId,
 };
 
-/// First key byte of the rows in `Space::State`.
+/// Tags of the rows in `Space::State`. A tag is the first byte of a row key.
 ///
-/// Each comment first names the metadata groups that store the row. Group 0 holds the cluster
-/// configuration, and groups 1..n hold object metadata. The comment then describes the row as "rest
-/// of the key → value". Without an arrow, the row has only one of the two: either its whole key is
-/// the tag, or its value is empty.
+/// Each comment below first names the metadata groups that store the row. Group 0 holds the cluster
+/// configuration, and groups 1..n hold object metadata. The comment then gives "rest of the key →
+/// value". If there is no arrow, it describes either the value of a row whose whole key is the tag,
+/// or the key of a row whose value is empty.
 ///
-/// A *fence* is a configuration change that group 0 propagates to the other groups. A *lease* is a
-/// gateway's session.
+/// Terms:
+/// - A *fence* is a configuration change that group 0 propagates to the other groups.
+/// - A *lease* is a gateway's session.
+/// - A *key slot* is a hash bucket of object keys.
+/// - A *split* moves some of a group's key slots to a new group (the child).
+/// - An *epoch* is a version of the cluster map, which assigns shards to disks.
 pub(super) mod tag {
     /// Groups 1..n: the `GroupHead`.
     pub(in crate::state) const GROUP_HEAD: u8 = 1;
@@ -28,8 +32,8 @@ pub(super) mod tag {
     pub(in crate::state) const LEASE: u8 = 3;
     /// Groups 1..n: bucket → `BucketClosedState`.
     pub(in crate::state) const CLOSED_BUCKET: u8 = 4;
-    /// Groups 1..n: epoch, placement group, shard index → the shard's old and new disk, if that
-    /// epoch's cluster map reassigned it.
+    /// Groups 1..n: epoch, placement group, shard index → the old and the new disk. A row exists
+    /// only if that epoch reassigned the shard position.
     pub(in crate::state) const PLACEMENT_SLOT_MOVE: u8 = 5;
     /// Groups 1..n: the epochs whose `PLACEMENT_SLOT_MOVE` rows are still stored.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
@@ -37,7 +41,8 @@ pub(super) mod tag {
     pub(in crate::state) const STRIPE_WITH_OVERRIDES: u8 = 7;
     /// Groups 1..n: a disk that no longer accepts shards.
     pub(in crate::state) const CLOSED_DISK: u8 = 8;
-    /// Groups 1..n: `StripeSelector`, stripe id. An entry of the stripe table's secondary index.
+    /// Groups 1..n: `StripeSelector`, stripe id → (empty). An entry of the stripe table's secondary
+    /// index.
     pub(in crate::state) const STRIPE_INDEX: u8 = 9;
     /// Groups 1..n: backfill progress of the stripe table's secondary index.
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
@@ -45,13 +50,14 @@ pub(super) mod tag {
     pub(in crate::state) const OBJECT_GROUP_TIME: u8 = 11;
     /// Groups 1..n: notification target, event number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
-    /// Groups 1..n: the `EventOutbox` (event counter and per-target backlogs).
+    /// Groups 1..n: the `EventOutbox`, which holds the event counter and the backlog of each
+    /// notification target.
     pub(in crate::state) const EVENT_OUTBOX: u8 = 13;
     /// Groups 1..n: the `LifecycleScanProgress`.
     pub(in crate::state) const LIFECYCLE_PROGRESS: u8 = 14;
     /// Groups 1..n: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
-    /// Groups 1..n: the `UsageBackfillProgress` of the usage backfill.
+    /// Groups 1..n: the `UsageBackfillProgress`, which tracks the initial count of existing rows.
     pub(in crate::state) const USAGE_BACKFILL_PROGRESS: u8 = 16;
     /// Groups 1..n: the `LeavingKeys` of a pending split.
     pub(in crate::state) const LEAVING_KEYS: u8 = 17;
@@ -62,11 +68,11 @@ pub(super) mod tag {
     /// Groups 1..n: the config version at which the last split reassigned key slots; absent before
     /// the first split.
     pub(in crate::state) const LAST_SPLIT_VERSION: u8 = 20;
-    /// Groups 1..n: the groups that this group was split from. This group may reference their
-    /// stripes.
+    /// Groups 1..n: the groups from which this group descends through splits. Its objects may
+    /// reference stripes that were created in those groups.
     pub(in crate::state) const ANCESTOR_GROUPS: u8 = 21;
-    /// Groups 1..n: the `TrimProgress`, while the rows that a split gave to another group are being
-    /// deleted.
+    /// Groups 1..n: the `TrimProgress`. Present only while this group is deleting the rows that
+    /// belong to another group after a split.
     pub(in crate::state) const TRIM_PROGRESS: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_LOG_INDEX: u8 = 23;
@@ -91,7 +97,7 @@ pub(super) mod tag {
     pub(in crate::state) const BUCKET_NAME: u8 = 35;
     /// Group 0: access key → `User`.
     pub(in crate::state) const USER: u8 = 36;
-    /// Group 0: lease → its holder.
+    /// Group 0: lease → the gateway that holds it.
     pub(in crate::state) const LEASE_HOLDER: u8 = 37;
     /// Group 0: fence number → `Fence`.
     pub(in crate::state) const FENCE: u8 = 38;
@@ -105,11 +111,12 @@ pub(super) mod tag {
     /// Group 0: placement group, shard index → the epoch in which that shard position last moved to
     /// another disk. Kept until the position is repaired.
     pub(in crate::state) const SLOT_MOVE_EPOCH: u8 = 42;
-    /// Group 0: the `StateMark`.
+    /// Group 0: the `StateMark`, which lets nodes detect that the metadata was restored or
+    /// reinitialized.
     pub(in crate::state) const STATE_MARK: u8 = 43;
     /// Group 0: the cluster feature level; absent at the lowest level.
     pub(in crate::state) const FEATURE_LEVEL: u8 = 48;
-    /// Group 0: the `Backups`.
+    /// Group 0: the list of metadata backups (`Backups`).
     pub(in crate::state) const BACKUPS: u8 = 52;
     /// Group 0: the highest backup number at the time of the last restore.
     pub(in crate::state) const LAST_BACKUP_BEFORE_RESTORE: u8 = 53;
@@ -129,9 +136,10 @@ pub(super) mod tag {
     pub(in crate::state) const IDENTITY_DOCUMENT: u8 = 54;
     /// Group 0: the revision of the last change to users or IAM documents.
     pub(in crate::state) const IDENTITIES_REVISION: u8 = 55;
-    /// Group 0: bucket → the revision of its quota shares, if it has had a quota.
+    /// Group 0: bucket → a revision number that increases whenever the bucket's quota is
+    /// redistributed among the groups. Absent if the bucket has never had a quota.
     pub(in crate::state) const QUOTA_SHARES_REVISION: u8 = 56;
-    /// Group 0: the `KeySlotAssignment`, after the first split.
+    /// Group 0: the `KeySlotAssignment`; absent before the first split.
     pub(in crate::state) const KEY_SLOT_ASSIGNMENT: u8 = 57;
     /// Group 0: the split in progress.
     pub(in crate::state) const PENDING_SPLIT: u8 = 58;
@@ -154,9 +162,10 @@ pub(super) mod tag {
 
 /// First key byte of the rows in `Space::Uploads`.
 pub(super) mod upload_tag {
-    /// In progress.
+    /// An upload in progress.
     pub(in crate::state) const OPEN: u8 = 0;
-    /// Completed; kept until the resulting object has been deleted and its data freed.
+    /// A completed upload. The row is kept until the resulting object has been deleted and its data
+    /// freed.
     pub(in crate::state) const COMPLETED: u8 = 1;
 }
 
@@ -172,8 +181,8 @@ pub(super) fn state_with_text(tag: u8, text: &str) -> Vec<u8> {
     tagged_key(tag, text.as_bytes())
 }
 
-/// Key of an event queued for a notification target. If `number` is `None`, returns the prefix of
-/// all of that target's events.
+/// Key of an event queued for a notification target. If `number` is `None`, returns the key prefix
+/// of all events for that target.
 pub(super) fn event(target_name: &str, number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
     append_escaped(&mut key, target_name);
@@ -190,7 +199,7 @@ pub(super) fn closed_bucket(bucket: BucketId) -> Vec<u8> {
     state_with_number(tag::CLOSED_BUCKET, bucket.0)
 }
 
-/// Key of the log index at which `child` was split off.
+/// Key of the row that stores the log index at which the group `child` was split off.
 pub(super) fn split_at(child: MetaGroupId) -> Vec<u8> {
     tagged_key(tag::SPLIT_LOG_INDEX, &child.0.to_be_bytes())
 }
@@ -221,7 +230,8 @@ pub(super) fn removed_disk(disk: DiskId) -> Vec<u8> {
     tagged_key(tag::REMOVED_DISK, &disk.0.to_be_bytes())
 }
 
-/// Key that marks a stripe as having overrides.
+/// Key of the row that marks a stripe as having overrides (shards stored outside their assigned
+/// disks).
 pub(super) fn overridden(stripe: StripeId) -> Vec<u8> {
     tagged_key(tag::STRIPE_WITH_OVERRIDES, &stripe.to_bytes())
 }
@@ -234,8 +244,8 @@ pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
     Some(StripeId::from_bytes(id_bytes.try_into().ok()?))
 }
 
-/// Key of a secondary index entry. Entries sort by selector, then by stripe. If `stripe` is `None`,
-/// returns the prefix of all of the selector's entries.
+/// Key of an entry in the stripe table's secondary index. Entries sort by selector, then by stripe.
+/// If `stripe` is `None`, returns the prefix of all of the selector's entries.
 pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
     let (kind, group_or_disk_id, shard_index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
@@ -283,8 +293,8 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
     ))
 }
 
-/// Key prefix of the placement group slot moves of an epoch, optionally narrowed to one placement
-/// group, and further to one shard index.
+/// Key prefix of an epoch's `PLACEMENT_SLOT_MOVE` rows. `group` narrows the prefix to one placement
+/// group. Adding `shard_index` gives a complete key.
 pub(super) fn placement_slot_moves(
     epoch: Epoch,
     group: Option<PlacementGroupId>,
@@ -355,12 +365,12 @@ pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
 
 /// Flag in the bucket id of a row key: the row is a noncurrent version or a delete marker.
 const NONCURRENT_BIT: u64 = 1 << 62;
-/// Flag in the bucket id of a row key: the row is a pointer. Alone, the flag marks a pointer to a
-/// noncurrent null version. Together with `NONCURRENT_BIT`, it marks a pointer to a noncurrent
-/// imported version.
+/// Flag in the bucket id of a row key: the row is a pointer, which locates a noncurrent version
+/// whose row key cannot be derived from its id. If `NONCURRENT_BIT` is also set, it locates an
+/// imported version; otherwise the null version.
 const POINTER_BIT: u64 = 1 << 61;
-/// Flag in the bucket id of a row key: the row is an import tombstone, which protects a client's
-/// change to the key from a running import.
+/// Flag in the bucket id of a row key: the row is an import tombstone. It keeps an import from
+/// another S3 store from undoing a client's change to the key.
 const TOMBSTONE_BIT: u64 = 1 << 60;
 
 /// Whether the bucket id is small enough not to collide with the flag bits above.
@@ -416,7 +426,7 @@ pub(super) fn imported_version_pointer(bucket: BucketId, key: &str, id: ForeignI
     row_key
 }
 
-/// Key of an import's tombstone. An empty or partial `key` gives a prefix for scans.
+/// Key of an import tombstone. An empty or partial `key` gives a prefix for scans.
 pub(super) fn import_tombstone(bucket: BucketId, key: &str) -> Vec<u8> {
     object(BucketId(bucket.0 | TOMBSTONE_BIT), key)
 }
@@ -545,8 +555,8 @@ pub(super) fn part(upload: UploadId, part_number: u32) -> Vec<u8> {
     row_key
 }
 
-/// Key of an item in the release queue (data waiting to be freed), added by command `id` at
-/// `log_index`. `item_number` distinguishes several items of one command.
+/// Key of an item in the release queue, which holds data that is waiting to be freed. The command
+/// `id` added the item at `log_index`. `item_number` distinguishes several items of one command.
 pub(super) fn release_queue_item(log_index: u64, id: CommandId, item_number: u8) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(25);
     row_key.extend_from_slice(&log_index.to_be_bytes());

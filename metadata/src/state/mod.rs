@@ -1,10 +1,11 @@
 //! The metadata state machine: applies commands to the tables and executes queries on them.
 //!
 //! The state machine is deterministic: it uses no clock, no randomness, and no I/O except through
-//! the table. The same commands in the same order produce byte-identical rows on every replica. A
-//! command either takes full effect, or is rejected, in which case at most its reply is recorded. A
-//! [`TableError`](crate::table::TableError) means that the store is broken: the caller must discard
-//! the overlay that holds the uncommitted changes.
+//! the tables. The same commands in the same order produce byte-identical rows on every replica.
+//!
+//! Commands are atomic. A rejected command changes nothing, although its reply may be stored for
+//! retries. A [`TableError`](crate::table::TableError) means that the storage has failed. The
+//! caller must then discard all uncommitted changes.
 
 mod cluster;
 #[cfg(any(test, feature = "fuzzing"))]

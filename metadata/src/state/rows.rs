@@ -1,5 +1,8 @@
-//! Row types and their encoding. Like all stored data, a row is one format version byte followed by
-//! the postcard encoding of its value.
+//! Row types of the metadata tables, and their encoding. A row is one format version byte followed
+//! by the postcard encoding of its value.
+//!
+//! A *manifest* describes an object version: its size, its ETag and where its data is stored. An
+//! *extent* is the part of that data that lies in one stripe.
 
 use super::keys;
 use crate::table::{RowVisitor, ScanControl, Space, Table, TableError, TableMut};
@@ -12,14 +15,16 @@ use tenfour_types::{
 
 use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
-/// Format version of all rows; part of the on-disk format. For `Manifest` and `StripeRow`, the row
-/// encoding is identical to the type's own wire encoding.
+/// Format version of all rows except object versions that have attributes. Part of the on-disk
+/// format. For `Manifest` and `StripeRow`, the row encoding is identical to the type's own wire
+/// encoding.
 const ROW_FORMAT_VERSION: u8 = 1;
 /// Format version of a row that has attributes before its manifest. Part of the on-disk format from
 /// cluster feature level 3 on.
 const ROW_WITH_ATTRIBUTES_FORMAT_VERSION: u8 = 2;
-/// Attributes stored by an older release lack the newer trailing fields. If decoding them fails, it
-/// is retried with this many zero bytes appended, so that the missing fields decode as empty.
+/// Number of zero bytes to append before retrying, if a version's attributes fail to decode.
+/// Attributes stored by an older release lack the newer trailing fields, and the padding makes
+/// those fields decode as empty.
 const ATTRIBUTES_PADDING_BYTES: usize = 64;
 
 /// The header row of an object metadata group (any group but group 0, which holds the cluster
@@ -35,11 +40,12 @@ pub(super) struct GroupHead {
     pub(super) last_fence: u64,
     /// Cluster map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// The oldest cluster map epoch that a commit may be based on. For all later epochs, this group
-    /// still stores which placement group slots (shard positions) moved to other disks.
+    /// The oldest cluster map epoch that a commit may be based on. For each later epoch, this group
+    /// still stores the slot moves. A *slot move* reassigns one shard position of a placement group
+    /// to another disk.
     #[serde(rename = "moves_kept_after")]
     pub(super) oldest_accepted_epoch: Epoch,
-    /// The newest epoch in which a placement group slot moved.
+    /// The newest epoch that had a slot move.
     pub(super) last_move_epoch: Epoch,
     /// Data that was overwritten or deleted at or below this log index has no readers left, and may
     /// be freed.
@@ -53,10 +59,10 @@ pub(super) struct GroupHead {
 pub(super) struct LeaseRow {
     /// The number of the fence that ended the lease; `None` while the lease is live.
     pub(super) ended_by_fence: Option<u64>,
-    /// The progress last reported by the lease's gateway.
+    /// The gateway's latest report of which of its commands, stripes and reads have finished.
     pub(super) watermark: Watermark,
-    /// For this lease's commands below this sequence number, the recorded replies have been
-    /// removed.
+    /// Replies are stored so that retried commands get the same result. Those of this lease's
+    /// commands below this sequence number have been removed.
     pub(super) replies_pruned_below: u64,
 }
 
@@ -94,8 +100,8 @@ pub(super) struct CompletedVersionRow {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
     /// Log index of the overwrite or delete. Once `GroupHead::release_floor` reaches this index,
-    /// the version can no longer be read, because its data may already be partly freed. While an
-    /// open object handle pins the version, this is `u64::MAX`.
+    /// the version can no longer be read, because its data may already be partly freed. The value
+    /// is `u64::MAX` while the version is *pinned*, which means that a client still has it open.
     pub(super) replaced_at_index: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
@@ -113,9 +119,11 @@ pub(super) struct ReleaseQueueRow {
 /// The data or rows that an entry of the release queue frees.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum ReleaseItem {
-    /// A version in `Space::ReplacedVersions`.
+    /// An overwritten or deleted version, identified by the key of its row in
+    /// `Space::ReplacedVersions`.
     Version(CommandId),
-    /// The old extents of an overwritten part or a repacked object.
+    /// The old extents of a part that was overwritten, or of an object that was repacked into
+    /// another stripe.
     Extents(Vec<Extent>),
     /// All parts of an aborted upload.
     Upload(UploadId),
@@ -124,14 +132,14 @@ pub(super) enum ReleaseItem {
         upload: UploadId,
         part_numbers: Vec<u32>,
     },
-    /// The row and recorded replies of an ended lease. Only the most recently ended leases are
-    /// retained.
+    /// The `LeaseRow` and stored replies of a lease that ended long ago. They are kept only for the
+    /// most recently ended leases.
     Lease(LeaseId),
-    /// The placement group slot moves of an old epoch. They are no longer needed, because commits
-    /// based on earlier cluster maps are rejected.
+    /// The slot moves of an old epoch. They are no longer needed, because commits based on earlier
+    /// cluster maps are rejected.
     PlacementSlotMoves(Epoch),
-    /// The pins of ended leases, and those of object keys that a split has moved to another group.
-    /// `start` is the row key of the next pin to examine.
+    /// Pins that are no longer needed, because their lease has ended or a split has moved their
+    /// object key to another group. `start` is the row key of the next pin to examine.
     StalePins { start: Vec<u8> },
 }
 

@@ -1,10 +1,15 @@
 //! The sled database that stores the Raft logs of all metadata groups, with the extra syncs and
 //! checks that make acknowledged writes durable.
 //!
-//! On-disk layout: the tree "log" maps (group id, log index, chunk number) to a chunk of an entry.
-//! The tree "notes" (the `records_tree` field) maps (group id, one-byte record type) to a small record,
-//! such as a vote. Numbers in keys are big-endian. Each value starts with a CRC-32C that covers the
-//! key and the rest of the value. In an entry's first chunk, the chunk count follows the CRC.
+//! On-disk layout:
+//!
+//! - The tree "log" maps (group id, log index, chunk number) to a chunk of an entry. Large entries
+//!   are split into several chunks.
+//! - The tree "notes" (`records_tree`) maps (group id, one-byte record type) to a small *record*,
+//!   such as a vote.
+//!
+//! Numbers in keys are big-endian. Each value starts with a CRC-32C that covers the key and the
+//! rest of the value. In an entry's first chunk, the chunk count follows the CRC.
 
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;
@@ -34,14 +39,14 @@ const VOTE_RECORD: u8 = b'v';
 const PURGED_RECORD: u8 = b'p';
 /// Key suffix of the `Departure` record, which is written when this replica leaves the group.
 const DEPARTURE_RECORD: u8 = b'l';
-/// Pseudo group id for process-wide records.
+/// A reserved group id, for records that belong to the whole process instead of one group.
 pub(crate) const PROCESS_GROUP_ID: u16 = u16::MAX;
 
 pub(crate) struct Database {
     db: sled::Db,
     log_tree: sled::Tree,
     records_tree: sled::Tree,
-    /// Synced after each sled flush.
+    /// sled's database file, which is synced after each sled flush.
     data_file: File,
     dir: PathBuf,
     archive_segments: Arc<SegmentFiles>,
@@ -133,9 +138,9 @@ impl Database {
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
-    /// Returns the sled handle, which metadata group 0 needs because it stores its tables in this
-    /// database too. Also returns a function that syncs the database file; call it after each
-    /// flush.
+    /// Returns the sled handle, and a function that syncs the database file. Call that function
+    /// after each flush. Metadata group 0 (the cluster configuration) uses both, because it stores
+    /// its tables in this database too.
     pub(crate) fn sled_handle_and_sync_fn(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
@@ -483,8 +488,8 @@ impl Database {
         })
     }
 
-    /// Returns `true` if no group has a log entry or a record such as a vote. Process-wide records
-    /// do not count.
+    /// Returns `true` if no group has any log entry or record, such as a vote. Records under
+    /// `PROCESS_GROUP_ID` do not count.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
         let group_keys = self.records_tree.iter().keys().filter(
             |key| !matches!(key, Ok(key) if key.starts_with(&PROCESS_GROUP_ID.to_be_bytes())),

@@ -1,10 +1,10 @@
-//! A replica's permanent identity, stored in a small file in its data directory, with a copy in the
-//! Raft log store.
+//! A metadata replica's permanent identity, stored in a small file in its data directory, with a
+//! copy in the Raft log store.
 //!
 //! The file is written once, before the replica contacts any peer. Comparing it with the copy
 //! detects a log store that was removed, or replaced with another replica's. If a directory has no
-//! identity file, the replica is new and gets a new random incarnation number (see
-//! `Identity::incarnation`). Its peers must then check that its replica id is not already in use.
+//! identity file, the replica is new and gets a new random [`ReplicaIdentity::incarnation`]. Its
+//! peers must then check that its replica id is not already in use.
 
 use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub(crate) struct ReplicaIdentity {
     /// Random value chosen each time the log store is created. It distinguishes a wiped replica
     /// from its predecessor with the same id.
     pub(crate) incarnation: u128,
-    /// Initial number of metadata groups, excluding group 0.
+    /// Initial number of metadata groups that store objects.
     pub(crate) index_groups: u16,
 }
 
@@ -121,11 +121,12 @@ impl ReplicaIdentity {
         Ok(Some(stored_identity))
     }
 
-    /// Durably writes this identity to a new data directory, and returns the identity to use. The
-    /// identity is written to the log store first, so that the identity file never exists without
-    /// that copy. After a crash between the two writes, the next call returns the copy, including
-    /// its incarnation number. Fails if the log store already holds Raft state or another replica's
-    /// identity.
+    /// Durably writes this identity to a new data directory, and returns the identity to use. Fails
+    /// if the log store already holds Raft state or another replica's identity.
+    ///
+    /// The copy in the log store is written first, so that the identity file never exists without
+    /// it. After a crash between the two writes, the next call returns that copy, with its original
+    /// incarnation number.
     pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
         let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
@@ -150,7 +151,8 @@ impl ReplicaIdentity {
         };
         database.put_record(PROCESS_GROUP_ID, IDENTITY_RECORD, &identity)?;
         database.flush_and_sync()?;
-        // Remove any leftover archive of applied entries, because they belong to a different log.
+        // A limit of zero deletes any leftover archive of applied Raft entries. Those entries
+        // belong to a different log.
         database.archive_segments().set_limit(0);
         let temp_path = dir.join("identity.new");
         let mut file = File::create(&temp_path).map_err(io_error)?;

@@ -4,6 +4,9 @@
 //! Invariant: appended entries are readable immediately, but are acknowledged only after the writer
 //! thread has synced them to disk. The cache holds a contiguous tail of the log, so that a healthy
 //! group replicates and applies entries without reading from sled.
+//!
+//! As in openraft, a *purge* removes the oldest entries, and a *truncation* removes the newest
+//! ones.
 
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
 use crate::store::loaded::{Departure, LoadedLog};
@@ -23,7 +26,7 @@ use std::time::Duration;
 use tenfour_types::metrics::HistogramSnapshot;
 
 /// Byte limit for the entries in one message to a follower. The last entry may take the total over
-/// this limit; the maximum message size allows for this excess.
+/// this limit. The maximum message size leaves enough headroom for that.
 const REPLICATION_READ_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries per disk read.
 const READ_BATCH_ENTRIES: u64 = 64;
@@ -57,7 +60,7 @@ struct InMemoryLogState {
     /// Index of the first entry in the log, whether or not it is cached.
     first_index: u64,
     last_purged: Option<LogId>,
-    /// Set to `last_purged` by a purge, until that purge has been persisted.
+    /// The latest purge, if it has not been persisted yet. Equal to `last_purged` when set.
     pending_purge: Option<LogId>,
     last_log_id: Option<LogId>,
     cache: RecentEntries,
@@ -88,10 +91,11 @@ impl InMemoryLogState {
 impl LogStore {
     /// Creates the store from a loaded log.
     ///
-    /// The vote is kept, but its `committed` flag (openraft's sign that a quorum granted the vote)
-    /// is cleared. A restarted leader therefore does not resume leadership. If it did, openraft
-    /// would continue in the old term, and would treat only the already applied entries as
-    /// committed. Linearizable reads would then miss acknowledged writes that are later in the log.
+    /// openraft sets a vote's `committed` flag once a quorum has granted the vote. This function
+    /// keeps the vote but clears that flag, so that a restarted leader does not resume leadership.
+    /// A resumed leader would continue in its old term, and would treat only the already applied
+    /// entries as committed. Linearizable reads would then miss acknowledged writes that are later
+    /// in the log.
     pub(crate) fn new(
         group_id: u16,
         database: Arc<Database>,
@@ -151,8 +155,8 @@ impl LogStore {
         {
             self.truncate(conflicting_id).await?;
         }
-        // If the log ends before `last_applied`, purge up to that index. openraft would do so
-        // itself, but not when the log's last entry has a later term than `last_applied`.
+        // If the log ends before `last_applied`, purge up to that index. openraft normally does
+        // this itself, but not if the log's last entry has a later term than `last_applied`.
         let ends_before_applied = self
             .log
             .lock()
@@ -186,7 +190,7 @@ impl LogStore {
         *self.last_committed.lock()
     }
 
-    /// Returns the log write and flush latency across all groups.
+    /// Returns the latency of log writes and flushes, measured over all groups.
     pub(crate) fn flush_latency(&self) -> HistogramSnapshot {
         self.writer.flush_latency.snapshot()
     }
@@ -266,8 +270,8 @@ impl LogStore {
         Ok(collector.entries)
     }
 
-    /// Adds cached entries to `collector`. If the next entries that it needs are only on disk, returns
-    /// their range instead. Holds the lock throughout, because appends evict cached entries.
+    /// Adds cached entries to `collector`. If it next needs entries that are only on disk, returns
+    /// their index range instead. Holds the lock throughout, because appends evict cached entries.
     fn extend_from_cache(&self, collector: &mut EntryCollector) -> Option<Range<u64>> {
         let log = self.log.lock();
         if collector.is_complete()
@@ -281,11 +285,10 @@ impl LogStore {
 
     /// Persists a pending purge. Must be called before every other write.
     ///
-    /// openraft requests a purge before it has finished installing a snapshot, so this store defers
-    /// the purge until the next write. openraft issues no write during the installation. A crash
-    /// during the installation therefore leaves the old state machine tables with their complete
-    /// log. If the crash comes after the installation but before the next write, openraft repeats
-    /// the purge at startup.
+    /// Purges are deferred because openraft requests one before it has finished installing a
+    /// snapshot. It issues no other write during the installation. A crash during the installation
+    /// therefore leaves the old state machine tables with their complete log. If the crash comes
+    /// after the installation but before the next write, openraft repeats the purge at startup.
     async fn persist_pending_purge(&self) -> Result<(), StorageError> {
         let group_id = self.group_id;
         let Some(last_purged) = self.log.lock().pending_purge.take() else {
@@ -462,8 +465,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         log.cache.drop_before(last_purged.index + 1);
         (log.first_index, log.last_purged, log.pending_purge) =
             (last_purged.index + 1, Some(last_purged), Some(last_purged));
-        // Compare indexes rather than log ids, which sort by term first: a conflicting entry at a
-        // lower index may have a later term.
+        // Compare indexes instead of log ids. Log ids sort by term first, and a conflicting entry
+        // at a lower index may have a later term.
         log.last_log_id = log
             .last_log_id
             .filter(|last_id| last_id.index > last_purged.index)

@@ -1,13 +1,14 @@
-//! Durability marks: each group's last durable log index and vote, kept in a file outside sled.
-//! Comparing them with the log at startup detects data that sled has lost.
+//! Durability marks, which detect Raft state that sled (the log store's database) has lost. A mark
+//! is a metadata group's last durable log index and vote. Marks are kept in a file outside sled,
+//! and are compared with the logs at startup.
 //!
 //! sled treats a record with a bad checksum as the end of its own write-ahead log, and silently
-//! drops everything after it. A voter that forgets what it acknowledged breaks Raft, so each
-//! group's last index and vote are recorded here after every flush.
+//! drops everything after it. A voter that forgets what it acknowledged breaks Raft, so the marks
+//! are updated after every flush.
 //!
-//! Invariant: a mark is never ahead of the log store. Marks are normally written without a sync, so
-//! a power cut may leave older, lower marks, which is safe. Before the log is truncated, the
-//! group's mark must be lowered and synced.
+//! Invariant: a mark is never ahead of the log store. Marks are normally written without a sync. A
+//! power failure may therefore leave older, lower marks, which is safe. Before the log is
+//! truncated, the group's mark must be lowered and synced.
 
 use crate::raft_types::Vote;
 use crate::store::StoreError;
@@ -60,8 +61,8 @@ impl MarksFile {
             }
         }
         // Older releases write the marks of all groups to the first block. If a group appears both
-        // there and in a later block, such a release was the last to write the file. The first
-        // block then takes precedence.
+        // there and in a later block, an older release wrote the file last, so the later block is
+        // stale. Decode the blocks in reverse, so that the first block wins.
         let marks_by_group = blocks
             .iter()
             .rev()

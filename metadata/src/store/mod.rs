@@ -1,10 +1,10 @@
 //! Durable Raft logs and votes, in one sled database per replica process.
 //!
-//! All metadata groups share the database and its single writer thread, which writes all pending
-//! requests with one flush and sync (group commit). sled's flush does not reach the disk on Linux,
-//! so a write is acknowledged only after both `flush` and `fdatasync` on sled's file. No value
-//! exceeds `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are never
-//! synced. Every value has a CRC, and all are verified when the store is opened.
+//! All metadata groups share the database and its single writer thread. That thread writes all
+//! pending requests, then flushes and syncs them together. On Linux, sled's flush does not reach
+//! the disk, so a write is acknowledged only after both `flush` and `fdatasync` on sled's file. No
+//! value exceeds `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are
+//! never synced. Every value has a CRC, and all are verified when the store is opened.
 //!
 //! A corrupt store is never repaired. A replica that lost any of its log must not vote, so it
 //! rejoins as a learner under a new id. sled silently drops everything after a corrupt record. To
@@ -57,7 +57,8 @@ pub enum StoreError {
     #[error("the log store in {} failed: {reason}", dir.display())]
     Io { dir: PathBuf, reason: String },
     /// The writer thread panicked or stopped, or it failed to encode an entry or to write the
-    /// durability marks (see the `mark` module). The consequences are the same as for `Io`.
+    /// durability marks (see the `mark` module). As with `Io`, nothing is retried, and
+    /// unacknowledged writes may or may not be durable.
     #[error("failed to write the Raft log: {reason}")]
     Writer { reason: String },
 }

@@ -1,7 +1,7 @@
-//! In-memory cache of the newest entries of a group's log.
+//! In-memory cache of the newest entries of a metadata group's Raft log.
 //!
-//! Invariant: the entries are contiguous. [`RecentEntries::evict_to_limit`] evicts the oldest entries until
-//! the rest fit the size limit, but always keeps the newest.
+//! Invariant: the entries are contiguous. [`RecentEntries::evict_to_limit`] evicts the oldest
+//! entries until the rest fit the size limit, but always keeps the newest.
 
 use crate::raft_types::Entry;
 use std::collections::VecDeque;
@@ -89,8 +89,8 @@ impl EntryCollector {
         self.next_index >= self.end_index || self.remaining_bytes == 0
     }
 
-    /// Adds entries, given with their sizes, until the collector is complete or an index is
-    /// skipped.
+    /// Adds entries, each given with its size in bytes. Stops when the collector is complete, or at
+    /// an entry whose index is not `next_index`.
     pub(super) fn extend(&mut self, entries: impl IntoIterator<Item = (Entry, usize)>) {
         for (entry, bytes) in entries {
             if self.is_complete() || entry.log_id.index != self.next_index {

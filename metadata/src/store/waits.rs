@@ -1,5 +1,6 @@
-//! Tracks how long a group's Raft core (openraft's main task) has been blocked on log I/O. The core
-//! does no other work while blocked, so a leader with a hung disk must be replaced.
+//! Tracks how long a metadata group's Raft core (openraft's main task) has been blocked on log I/O.
+//! Such a period is a *stall*. The core does no other work during a stall, so a leader with a hung
+//! disk must be replaced.
 
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! The single writer thread of the Raft log database (sled). It batches the log writes of all
-//! metadata groups in the process into one sync (group commit).
+//! The single writer thread of the Raft log database (sled). It handles the log writes of all
+//! metadata groups in the process, so that they can share one sync.
 //!
 //! The thread writes all pending requests, flushes and syncs once, and only then acknowledges them.
 //! Between flushes, it deletes purged entries in small batches. After an error or a panic in sled,
-//! the thread acknowledges nothing more: waiters get the error, and the process must exit.
+//! the thread acknowledges nothing more. Waiting callers get the error, and the process must exit.
 
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::loaded::Departure;
@@ -21,8 +21,8 @@ use tokio::sync::{Notify, oneshot};
 
 /// Maximum number of requests per flush.
 const REQUESTS_PER_FLUSH_MAX: usize = 1024;
-/// Number of sled rows deleted at a time after a purge. A log entry is stored as one or more rows
-/// (chunks).
+/// Number of chunks deleted at a time after a purge. A log entry is stored as one or more chunks,
+/// each in its own sled row.
 const PURGE_BATCH_CHUNKS: usize = 128;
 /// While no write requests arrive, the thread deletes one batch of purged entries per interval.
 const PURGE_INTERVAL: Duration = Duration::from_millis(2);
@@ -314,9 +314,9 @@ impl WriterThread {
 }
 
 impl WriterThread {
-    /// Records each group's last durable log index and vote (its durability mark) in a file outside
-    /// sled. At startup, the marks reveal whether sled has lost data. `batch` must already be
-    /// synced.
+    /// Updates each group's *durability mark*, which is its last durable log index and vote. The
+    /// marks are kept in a file outside sled, so that they reveal at startup whether sled has lost
+    /// data. `batch` must already be synced.
     fn update_durability_marks(&mut self, batch: &[WriteRequest]) -> std::io::Result<()> {
         for request in batch {
             match request {

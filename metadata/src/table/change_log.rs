@@ -68,8 +68,8 @@ impl ChangeLog {
         match self.append(&mut current_file, log_indexes, changes) {
             Ok(()) => current_file.last_write_failed = false,
             Err(error) => {
-                // The failed write may have left a partial record, at which readers stop. So the
-                // next record must start a new file.
+                // The failed write may have left a partial record. Readers stop at a partial
+                // record, so the next record must start a new file.
                 current_file.file = None;
                 if !std::mem::replace(&mut current_file.last_write_failed, true) {
                     tracing::warn!(
@@ -485,8 +485,8 @@ mod tests {
         log.record_changes(&(4..=6), &changes_for_keys(&["b"]));
         let file_path = dir.path().join(format!("{:016x}", 1));
         let intact_bytes = fs::read(&file_path).unwrap();
-        // Simulate a power cut that tears the second record. The loop tries 3, 5 and 6 as the last
-        // Raft log entry that reached the tables.
+        // Simulate a power cut that tears the second record. Then restart three times, with 3, 5
+        // and 6 as the last Raft log entry applied to the tables.
         fs::write(&file_path, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
         for (applied_index, is_covered) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());

@@ -3,8 +3,8 @@
 //!
 //! fjall, the LSM storage engine, verifies every block that it reads. If a compaction hits a bad
 //! block, fjall's worker thread exits, and every later commit fails with `Poisoned`. That error
-//! does not give the cause, so the tables are only marked as *suspect*. When suspect tables are
-//! next opened, every row is read before they are used.
+//! does not give the cause, so the tables are marked as *suspect* instead of damaged. When suspect
+//! tables are next opened, every row is read to check for damage.
 
 use super::TableError;
 use fjall::LsmError;
@@ -68,8 +68,8 @@ impl DamageTracker {
         });
     }
 
-    /// Converts a write error, and marks the tables as suspect if it is `Poisoned`. That error
-    /// hides the original cause, which may be corruption.
+    /// Converts a write error. If it is `Poisoned`, marks the tables as suspect, because that error
+    /// hides a cause that may be corruption.
     pub(super) fn on_write_error(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker_path, "");
@@ -96,7 +96,7 @@ impl DamageTracker {
         remove_marker(&self.suspect_marker_path);
     }
 
-    /// Called when the tables are removed.
+    /// Removes both marker files. Called when the tables are removed.
     pub(super) fn clear(&self) {
         remove_marker(&self.suspect_marker_path);
         remove_marker(&self.damage_marker_path);

@@ -1,16 +1,16 @@
-//! The store for each metadata group that holds object metadata (every group except group 0). It is
-//! one fjall LSM database, with a keyspace for each `Space`.
+//! The on-disk store of a metadata group that holds object metadata (every group except group 0).
+//! It is one fjall LSM database, with a keyspace for each `Space`.
 //!
-//! Each commit is one batch in fjall's journal (its write-ahead log), without a sync. After a
-//! crash, the tables hold all commits up to the last checkpoint, and possibly later ones. Lost
-//! commits are replayed from the Raft log.
+//! Each commit is one batch in fjall's journal (its write-ahead log), without a sync. A
+//! *checkpoint* syncs the journal. After a crash, the tables hold all commits up to the last
+//! checkpoint, and possibly later ones. Lost commits are replayed from the Raft log.
 //!
-//! The journal is synced by a checkpoint, and before a memtable is flushed. Flushed data is
-//! therefore never newer than the end of an intact journal. If newer flushed data is found at
-//! startup, the journal has lost commits. Their rows are missing from the keyspaces that had not
-//! been flushed, so the store reports damage.
+//! The journal is also synced before a memtable is flushed. Flushed data is therefore never newer
+//! than the end of an intact journal. If newer flushed data is found at startup, the journal has
+//! lost commits. The rows of those commits are missing from the keyspaces that had not been
+//! flushed, so the store reports damage.
 //!
-//! Each installed snapshot creates a new database, called a *generation*, in the directory
+//! Each installed Raft snapshot creates a new database, called a *generation*, in the directory
 //! `gen-<n>`. The file `CURRENT` holds the current `n`. An install writes and syncs the next
 //! generation, and then replaces `CURRENT` by a rename. A crash therefore leaves either the old
 //! state or the new one. The old directory is removed when its last reader has finished, or at the
@@ -52,11 +52,12 @@ const MEMTABLE_BYTES: u64 = 8 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Number of flush and compaction threads per group.
 ///
-/// fjall 3 can deadlock with any number of workers. While a memtable is over its size limit, every
-/// commit sends a rotation request to the workers' queue, which holds 1,000 messages. A worker that
-/// rotates a memtable sends a flush request to the same queue, and blocks while the queue is full.
-/// If no other worker drains the queue, fjall deadlocks. The queue fills if a worker is busy with
-/// one compaction, or one flush of another keyspace, for the duration of 1,000 commits.
+/// fjall 3 can deadlock with any number of workers. The workers share a queue that holds 1,000
+/// messages. While a memtable is over its size limit, every commit queues a request to *rotate* it
+/// (seal it and start a new one). The queue fills if 1,000 commits happen while the worker is busy
+/// with one compaction, or with one flush of another keyspace. A worker that rotates a memtable
+/// then sends a flush request to the same queue, and blocks because the queue is full. If no other
+/// worker drains the queue, fjall deadlocks.
 ///
 /// More workers only make the deadlock rarer, since all of them can be rotating at once. With two
 /// or more workers, one also busy-waits while another compacts.
@@ -103,8 +104,8 @@ impl FjallStore {
         })
     }
 
-    /// Records the changed keys in the change log under the Raft log entries `log_indexes`, then
-    /// commits `changes`.
+    /// Commits `changes`, which were made by the Raft log entries `log_indexes`. First records the
+    /// changed keys in the change log.
     pub(crate) fn commit_entries(
         &self,
         log_indexes: &RangeInclusive<u64>,
@@ -202,7 +203,7 @@ impl FjallStore {
         Ok(has_compacted)
     }
 
-    /// Whether any view of the current generation is still in use.
+    /// Whether any reader still holds a view of the current generation.
     pub(crate) fn has_readers(&self) -> bool {
         // The store holds one reference, and this call holds another.
         Arc::strong_count(&self.current_generation.load_full()) > 2
@@ -297,8 +298,9 @@ struct Generation {
     number: u64,
     is_obsolete: AtomicBool,
     damage_tracker: Arc<DamageTracker>,
-    /// The state before the commit in progress. Readers use it until the commit ends, because a
-    /// concurrent flush or compaction could otherwise expose part of the commit.
+    /// A fjall snapshot taken just before the commit in progress, if there is one. Readers use it
+    /// until the commit ends, because a concurrent flush or compaction could otherwise expose part
+    /// of the commit.
     pre_commit_snapshot: ArcSwapOption<Snapshot>,
     keyspaces: Vec<Keyspace>,
     database: Database,
@@ -320,9 +322,9 @@ impl Generation {
         })
     }
 
-    /// Loads a snapshot, and points `CURRENT` at this generation. If loading fails, the generation
-    /// is removed on drop. If updating `CURRENT` fails, the generation stays on disk, because
-    /// `CURRENT` may already name it.
+    /// Loads a Raft snapshot, and points `CURRENT` at this generation. If loading fails, the
+    /// generation is removed on drop. If updating `CURRENT` fails, the generation stays on disk,
+    /// because `CURRENT` may already name it.
     fn load_and_make_current(
         &self,
         store_dir: &Path,
@@ -446,7 +448,7 @@ impl Generation {
         &self.keyspaces[space as usize]
     }
 
-    /// Durably loads a snapshot into an empty generation.
+    /// Durably loads a Raft snapshot into an empty generation.
     fn load_snapshot(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let start_ingestion = |space| self.keyspace(space).start_ingestion().map_err(store_error);
         let mut ingestion = Some((Space::Raft, start_ingestion(Space::Raft)?));

@@ -1,5 +1,6 @@
-//! Detects a stalled fjall flush worker, by measuring how long full memtables wait to be flushed.
-//! If the worker has stopped, memtables and journals grow until the process dies.
+//! Detects a stalled flush worker in fjall (the LSM storage engine), by measuring how long full
+//! memtables wait to be flushed. If the worker has stopped, memtables and journals grow until the
+//! process dies.
 
 use super::Space;
 use fjall::SeqNo;

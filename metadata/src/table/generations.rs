@@ -37,8 +37,8 @@ pub(super) fn set_current(store_dir: &Path, number: u64) -> Result<(), TableErro
     writeln!(file, "{number}")?;
     file.sync_all()?;
     fs::rename(&temp_path, store_dir.join(CURRENT_FILE))?;
-    // The generation's directory is also an entry of `store_dir`, so syncing `store_dir` makes both its
-    // creation and the rename durable.
+    // One sync of `store_dir` makes both the rename and the creation of the generation's directory
+    // durable.
     File::open(store_dir)?.sync_all()?;
     Ok(())
 }

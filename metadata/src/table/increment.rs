@@ -1,11 +1,12 @@
-//! The stream format of an incremental backup (an *increment*). It holds the changes between two
-//! Raft log entries: the new values of changed rows, and the keys of deleted rows.
+//! The stream format of an incremental metadata backup (an *increment*). It holds the changes
+//! between two Raft log entries: the new values of changed rows, and the keys of deleted rows.
 //!
 //! The stream is framed and hashed like a snapshot (`snapshot.rs`), but starts with `10-4incr`. A
-//! deleted row has the value length 0xffffffff and no value. Keys are written in sorted batches
-//! (*runs*), so that only one run's keys are held in memory. A key that changed several times may
-//! appear in several runs. Its value is the same in each, because all rows are read from one frozen
-//! view.
+//! deleted row has the value length 0xffffffff and no value.
+//!
+//! Keys are written in sorted batches (*runs*), so that only one run's keys are held in memory. A
+//! key that changed several times may appear in several runs. It has the same value in each run,
+//! because the table does not change while the increment is written.
 
 use super::change_log::ChangedKeys;
 use super::snapshot::{
@@ -21,8 +22,9 @@ const SORTED_RUN_BYTES_MAX: usize = 32 << 20;
 /// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Writes an increment to `out`, with the value that each of `changed_keys` has in `table`. A key
-/// that is absent is written as a deletion. `table` must already include all those changes.
+/// Writes an increment to `out`. For each key in `changed_keys`, it writes the current value in
+/// `table`, or a deletion if the key is absent. The changes to those keys must already be committed
+/// to `table`.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
     changed_keys: &ChangedKeys,
@@ -61,9 +63,9 @@ fn write_increment_in_runs(
     writer.finish()
 }
 
-/// Reads an increment. The stream is divided into hashed chunks, and each chunk's changes go to
-/// `visit` once its hash is verified. A later chunk may still be corrupt, so the caller must
-/// discard the changes if this function fails.
+/// Reads an increment one chunk at a time. Verifies each chunk's hash, then passes its changes to
+/// `visit`. A later chunk may still be corrupt, so the caller must discard all changes if this
+/// function fails.
 pub fn read_increment(
     input: &mut dyn Read,
     visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,

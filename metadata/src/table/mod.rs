@@ -1,11 +1,15 @@
-//! Ordered key-value tables that hold a metadata group's state. The Raft state machine reads and
-//! writes them, and a [`Store`] persists them.
+//! Ordered key-value tables that hold the state of one metadata Raft group. The Raft state machine
+//! reads and writes them, and a [`Store`] persists them.
 //!
-//! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into
-//! an [`Overlay`]. A [`Store`] then commits the overlay's [`Changes`] atomically, together with the
-//! id of the applied log entry. A command that fails halfway therefore changes nothing. There are
-//! three equivalent stores: `MemoryStore` (the reference, for tests), [`SledStore`] (group 0, which
-//! holds the cluster configuration) and [`FjallStore`] (the other metadata groups).
+//! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine buffers its
+//! writes in an [`Overlay`]. A [`Store`] then commits the overlay's [`Changes`] atomically,
+//! together with the id of the applied log entry. A command that fails halfway therefore changes
+//! nothing.
+//!
+//! Three stores behave identically:
+//! - [`SledStore`] is used by group 0, which holds the cluster configuration.
+//! - [`FjallStore`] is used by the other groups, which hold object metadata.
+//! - `MemoryStore` is the reference implementation for tests.
 //!
 //! This module does not interpret rows or read clocks.
 
@@ -38,21 +42,24 @@ pub(crate) use tombstones::CompactionThresholds;
 use std::io::Read;
 use thiserror::Error;
 
-/// A key space: one of a table's separate, ordered maps of keys to values. The discriminant is
-/// stored on disk.
+/// A key space. Each table has several, and each key space is a separate ordered map. The
+/// discriminant is stored on disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Space {
     /// Raft's own rows: the last applied log id and the membership. The state machine never
     /// accesses them.
     Raft = 0,
-    /// Small bookkeeping rows, such as the group's id and config version, gateway leases, buckets
-    /// closed to writes, moves of key slots between groups, and the stripe table's secondary index.
-    /// Group 0 keeps all its state here.
+    /// Small bookkeeping rows. Group 0 keeps all its state here. The other groups store, for
+    /// example:
+    /// - the group's id and configuration version;
+    /// - the gateways' leases;
+    /// - the buckets that are closed to writes;
+    /// - the progress of moving object keys to other groups;
+    /// - the stripe table's secondary index.
     State = 1,
-    /// Stored replies, for deduplicating retried commands. A reply is kept until the sender
-    /// promises not to retry the command. The sender does so by publishing a watermark above the
-    /// command's sequence number.
+    /// Stored replies, for deduplicating retried commands. A reply is kept until the sender reports
+    /// that it will not retry any command up to that sequence number.
     Replies = 2,
     /// Object versions. Noncurrent versions and delete markers are in a separate key range from
     /// current versions.
@@ -100,15 +107,16 @@ impl Space {
     }
 }
 
-/// A table is unreadable, unwritable or corrupt. Unlike a rejected command, this is fatal for the
-/// replica.
+/// A table is unreadable, unwritable or corrupt. This error is fatal for the replica. It does not
+/// represent the rejection of a command.
 #[derive(Debug, Error)]
 pub enum TableError {
     #[error("the metadata storage engine failed: {0}")]
     Store(String),
     #[error("I/O error: {0}")]
     Io(#[from] std::io::Error),
-    /// The data on disk is damaged. Another replica's copy can replace it.
+    /// The files on disk are damaged. The replica can recover by copying the tables from another
+    /// replica.
     #[error("the metadata tables are damaged on disk: {0}")]
     Damaged(String),
     /// A row cannot be decoded, or a row that another row references is missing.
@@ -139,7 +147,8 @@ pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ScanControl, TableEr
 pub trait Table {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError>;
 
-    /// Visits rows in key order from `start` (inclusive), until the visitor stops. Costs one seek.
+    /// Visits rows in key order from `start` (inclusive), until the visitor returns
+    /// `ScanControl::Stop`. A scan costs one seek.
     fn scan(
         &self,
         space: Space,
@@ -173,16 +182,18 @@ impl<T: Table + ?Sized> Table for &T {
 /// Stores the tables of one Raft group. Methods may be called from any thread, but commits must not
 /// be concurrent.
 pub trait Store: Send + Sync + 'static {
-    /// Runs the closure `read` on a consistent view, which never shows part of a commit. The
-    /// closure must neither call this method again nor commit.
+    /// Runs the closure on a consistent view, which never shows a partial commit. The closure must
+    /// not call this method or `commit`.
     fn read<R>(
         &self,
         read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError>;
 
-    /// Applies changes atomically, but not durably: after a crash, the store reflects some commit
-    /// between the last checkpoint and the last commit. The caller must include the applied log id
-    /// in the changes, under [`Space::Raft`]. After a crash, Raft log replay resumes from that id.
+    /// Applies changes atomically, but not durably. A crash may lose the commits made since the
+    /// last [`Store::checkpoint`], but never part of a commit.
+    ///
+    /// The caller must include the last applied log id in the changes, under [`Space::Raft`]. After
+    /// a crash, Raft log replay resumes from that id.
     fn commit(&self, changes: Changes) -> Result<(), TableError>;
 
     /// Makes all earlier commits durable. The Raft log may be purged only up to those commits.
@@ -191,8 +202,8 @@ pub trait Store: Send + Sync + 'static {
     /// Returns a consistent view that stays valid while commits continue, for [`write_snapshot`].
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError>;
 
-    /// Durably and atomically replaces all data with a snapshot; a crash leaves the old state or
-    /// the new one. A truncated, altered or unrecognised stream is rejected, and leaves the store
-    /// unchanged.
+    /// Durably and atomically replaces all data with a snapshot. A crash leaves either the old
+    /// state or the new one. If the stream is truncated, altered or in an unknown format, this
+    /// fails and leaves the store unchanged.
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError>;
 }

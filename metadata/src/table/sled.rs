@@ -1,7 +1,8 @@
-//! The store of metadata group 0, which holds the cluster map, buckets and users. It is one sled
-//! tree with a full in-memory copy (the *mirror*).
+//! The store for metadata Raft group 0, which holds the cluster map, buckets and users. The rows
+//! are kept in one tree of the embedded database sled, and also in a full in-memory copy (the
+//! *mirror*).
 //!
-//! Reads use only the mirror. A view is consistent because it holds the mirror's lock.
+//! Reads use only the mirror. A reader holds the mirror's lock, so it never sees a partial commit.
 //!
 //! Large values are split into chunks, because sled stores values above `SLED_VALUE_BYTES_MAX` in
 //! separate files that it never syncs. Each key in the tree consists of the key space's number, the
@@ -21,8 +22,8 @@ use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 /// Maximum chunk size. Together with its key and sled's header, a chunk stays below
 /// `SLED_VALUE_BYTES_MAX`.
 const CHUNK_BYTES_MAX: usize = SLED_VALUE_BYTES_MAX - 2048;
-/// Size of two integer fields: the chunk number that ends each sled key, and the chunk count that
-/// starts each sled value.
+/// Size of the chunk number at the end of each sled key. The chunk count at the start of each sled
+/// value has the same size.
 const CHUNK_NUMBER_BYTES: usize = 2;
 /// Chunks per batch when installing a snapshot.
 const INSTALL_BATCH_CHUNKS: usize = 256;
@@ -39,8 +40,9 @@ pub struct SledStore {
     mirror: RwLock<Arc<MemoryTable>>,
 }
 
-/// The sled tree that holds the current state. Trees 0 and 1 alternate, so that a snapshot can be
-/// installed into one while the old state stays intact in the other.
+/// The sled tree that holds the current state. The store alternates between trees 0 and 1. A
+/// snapshot is installed into the unused tree, so the old state stays intact until the install is
+/// complete.
 struct CurrentTree {
     number: u8,
     tree: sled::Tree,
@@ -98,7 +100,8 @@ impl Store for SledStore {
         &self,
         read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
-        // Read under the lock: cloning the `Arc` would make the next commit copy the whole mirror.
+        // Hold the lock while reading, instead of cloning the `Arc`. If a clone existed, the next
+        // commit would have to copy the whole mirror.
         read(&**self.mirror.read())
     }
 

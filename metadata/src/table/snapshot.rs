@@ -21,15 +21,16 @@ const FORMAT_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const ROW_HEADER_BYTES: usize = 9;
 const HASH_BYTES: usize = 16;
-/// Value length that marks a deleted row. Used only in incremental backups, which share this
-/// framing.
+/// Value length that marks a deleted row. It appears only in incremental backups, which use the
+/// same stream format.
 const TOMBSTONE_VALUE_LEN: u32 = u32::MAX;
 /// Maximum key length in any store.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// A chunk is written out when it reaches this size.
 const CHUNK_TARGET_BYTES: usize = 256 << 10;
-/// Maximum chunk size that the reader accepts. A large row can push a chunk beyond `CHUNK_TARGET_BYTES`,
-/// but a row is at most a few times the size of a Raft entry.
+/// Maximum chunk size that the reader accepts. One large row can push a chunk beyond
+/// `CHUNK_TARGET_BYTES`. It cannot reach this limit, because a row is at most a few times the size
+/// of a Raft entry.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -192,8 +193,8 @@ pub(super) fn read_snapshot(
     })
 }
 
-/// Reads a stream whose header must start with `magic`, and passes each verified chunk to `visit`.
-/// That callback returns the number of rows in the chunk.
+/// Reads a stream whose header must start with `magic`. Passes each verified chunk to the callback,
+/// which must return the number of rows in the chunk.
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],
@@ -250,8 +251,8 @@ impl RowStreamReader<'_> {
         Ok(())
     }
 
-    /// Reads `chunk_len` bytes into `chunk`. Allocates only as data arrives, because no hash has
-    /// verified that length yet.
+    /// Reads `chunk_len` bytes into `chunk`. The length is not verified yet and may be corrupt, so
+    /// the buffer grows only as data arrives.
     fn read_chunk(&mut self, chunk_len: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
         chunk.clear();
         let bytes_read = Read::take(&mut self.input, chunk_len as u64).read_to_end(chunk)?;
@@ -284,8 +285,8 @@ impl RowStreamReader<'_> {
     }
 }
 
-/// Visits the rows of a chunk and returns their count. Row keys must be strictly ascending,
-/// starting after `last_row_key`, the last key of the previous chunk.
+/// Visits the rows of a chunk and returns their count. Fails unless the row keys are strictly
+/// ascending. `last_row_key` carries the last visited key from one chunk to the next.
 fn visit_chunk(
     mut chunk: &[u8],
     last_row_key: &mut Option<(Space, Vec<u8>)>,

@@ -1,4 +1,7 @@
 //! Tests of overlays, snapshots and crash recovery.
+//!
+//! `FjallStore` keeps its fjall LSM database in a directory `gen-<n>` (a generation). Installing a
+//! snapshot starts a new generation, and the file `CURRENT` names the one in use.
 
 use super::*;
 use proptest::prelude::*;
@@ -204,8 +207,8 @@ fn copy_dir(source_dir: &Path, destination_dir: &Path) {
     }
 }
 
-/// Builds the changes of commit `commit_number`. They insert, replace and remove rows in several key
-/// spaces, and store `commit_number` as the last applied commit.
+/// Builds the changes of commit `commit_number`. They insert, replace and remove rows in several
+/// key spaces. They also record `commit_number` as the last applied commit.
 fn changes_for_commit(commit_number: u64) -> Changes {
     let empty_table = MemoryTable::default();
     let mut overlay = Overlay::new(&empty_table);
@@ -248,8 +251,8 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
             checkpointed_commit = commit_number;
         }
         if commit_number % 30 == 17 {
-            // Simulate a killed process: copy its files, which lack any writes that are still
-            // buffered in memory.
+            // Simulate a killed process by copying the open store's files. The copy lacks any
+            // writes that are still buffered in memory.
             let crash_image_dir = dir.path().join(format!("image-{commit_number}"));
             copy_dir(&live_dir, &crash_image_dir);
             let reopened_store = FjallStore::open(&crash_image_dir).unwrap();
@@ -424,8 +427,8 @@ fn memtables_are_flushed_despite_busy_worker() {
                 .commit(one_row_per_space(other_spaces, 0, 7_900_000))
                 .unwrap();
             // Start a flush of the first key space's memtable. While it runs, fill the memtables of
-            // all other key spaces. Each small commit that follows then finds those memtables over
-            // the size limit.
+            // all other key spaces. Those memtables are then over the size limit during each of the
+            // small commits that follow.
             store
                 .commit(one_row_per_space(first_space, 0, 9_000_000))
                 .unwrap();
@@ -730,8 +733,8 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         "compaction should be skipped when free space is low"
     );
     let (start_time, mut merge_count, mut attempts_without_merge) = (Instant::now(), 0, 0);
-    // Keep trying for a while, since `compact_tombstones` merges nothing while fjall's own
-    // compactions run.
+    // Keep trying for a while, because `compact_tombstones` may merge nothing while fjall runs a
+    // compaction of its own.
     while attempts_without_merge < 20 {
         if store.compact_tombstones(&thresholds).unwrap() {
             (merge_count, attempts_without_merge) = (merge_count + 1, 0);

@@ -1,10 +1,12 @@
 //! Compacts the keyspaces of a fjall LSM database, to reclaim the disk space of deleted rows.
 //!
-//! fjall records a deletion as a small tombstone, and merges the tombstone with its row only when
-//! an LSM level grows too large. Tombstones are so small that deleting half of a metadata group's
-//! rows, as a split does, triggers no compaction. The files would never shrink, and every listing
-//! would have to skip the deleted rows and their tombstones. This module forces compaction in small
-//! steps, using fjall's own leveled strategy with small level sizes.
+//! fjall records a deletion as a small tombstone. It merges the tombstone with its row only when an
+//! LSM level grows too large. Splitting a metadata group deletes half of its rows, but even that
+//! many tombstones are too small to trigger a compaction. The files would never shrink, and every
+//! listing would have to skip the deleted rows and their tombstones.
+//!
+//! This module therefore forces compaction in small steps. It runs fjall's own leveled strategy
+//! with small level sizes.
 
 use super::Space;
 use fjall::compaction::Leveled;
@@ -26,10 +28,11 @@ pub(crate) struct CompactionThresholds {
     /// Number of tombstones that triggers a compaction. Tombstones that earlier compactions could
     /// not remove are not counted.
     pub(super) min_tombstones: u64,
-    /// Maximum size of each LSM level above the last, and the target size of an SSTable. One merge
-    /// processes up to [`MERGE_SSTABLES_MAX`] times this size, so a small value keeps merges short.
-    /// During a long merge, flushed SSTables would pile up in level 0, and commits stall once that
-    /// level has 20 of them.
+    /// Maximum size of each LSM level except the last. It is also the target size of an SSTable.
+    ///
+    /// One merge processes up to [`MERGE_SSTABLES_MAX`] times this size, so a small value keeps
+    /// merges short. During a long merge, flushed SSTables would pile up in level 0. Commits stall
+    /// once that level has 20 SSTables.
     pub(super) level_bytes_max: u64,
     /// Current free disk space. A merge deletes its input only after it has written its output, so
     /// compaction is skipped if the output might not fit.
@@ -57,7 +60,7 @@ pub(super) struct TombstoneCompactor {
 }
 
 impl TombstoneCompactor {
-    /// Returns whether merges since the last call have left obsolete files, and resets the flag.
+    /// Returns whether any merge has left obsolete files since the last call, and resets the flag.
     /// The files can be deleted once no reader's snapshot uses them.
     pub(super) fn take_has_obsolete_files(&mut self) -> bool {
         std::mem::take(&mut self.has_obsolete_files)
@@ -104,9 +107,9 @@ impl TombstoneCompactor {
         let has_merged = result.is_ok() && tree.current_version().id() != lsm_version_before;
         // Give up on the remaining tombstones in two cases:
         // - The merge failed. A retry would fail again, and leave its partial output on disk until
-        //   the next start.
-        // - Nothing was merged, and fjall was not compacting. Its own compactions lock the SSTables
-        //   that they merge, so they can block this merge for a while.
+        //   the next restart.
+        // - Nothing was merged, although fjall was idle. If fjall was compacting, a retry may
+        //   succeed, because fjall locks the SSTables that it is merging.
         let overlapped_fjall_compaction = was_fjall_compacting || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !overlapped_fjall_compaction) {
             *unremovable_count = tombstone_count;

@@ -1,7 +1,8 @@
-//! Tests of when a cluster may be bootstrapped, and of rejecting replicas that lost their data.
+//! Tests that a cluster is bootstrapped only when that is safe, and that a metadata replica that
+//! lost its data cannot rejoin under its old id.
 //!
-//! After a bootstrap, each replica writes *bootstrap marker* files outside its data directory. It
-//! never bootstraps again while one of them exists.
+//! After a bootstrap, each replica writes *bootstrap marker* files outside its data directory. A
+//! replica does not bootstrap again while any of its marker files exists.
 
 use crate::harness::{CLUSTER_ID, Cluster, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, free_address};
 use std::path::PathBuf;
@@ -113,7 +114,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     for id in 1..=3 {
         std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
-    // Without `bootstrap`, every replica reports the loss, and none becomes ready.
+    // Without `may_bootstrap`, every replica reports the data loss and fails to start.
     let start_futures = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
     for result in futures::future::join_all(start_futures).await {
         let error = result
@@ -125,8 +126,8 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         );
     }
 
-    // Set `bootstrap` on replica 2, which did not bootstrap the original cluster. The replica must
-    // fail to start until all its bootstrap marker files are removed.
+    // Set `may_bootstrap` on replica 2, which did not bootstrap the original cluster. The replica
+    // must fail to start until all its bootstrap marker files are removed.
     let start_tasks = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
     let config = MetadataServerConfig {
         may_bootstrap: true,
@@ -149,7 +150,8 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     };
     assert_bootstrap_rejected(&marker_paths).await;
     std::fs::remove_file(&marker_paths[0]).unwrap();
-    // An unreadable marker file, here a directory in its place, counts as present.
+    // An unreadable marker file counts as present. Simulate one by putting a directory in its
+    // place.
     std::fs::remove_file(&marker_paths[1]).unwrap();
     std::fs::create_dir(&marker_paths[1]).unwrap();
     assert_bootstrap_rejected(&marker_paths[1..]).await;
@@ -193,8 +195,8 @@ async fn root_user_is_required_only_until_bootstrap_completes() {
         .unwrap();
     assert!(matches!(error, StartError::NoRootUser), "{error}");
 
-    // Start the bootstrap and stop it, usually before it completes. Resuming an interrupted
-    // bootstrap also requires the root user.
+    // Start replica 1 and stop it at once, which usually interrupts the bootstrap. Resuming an
+    // interrupted bootstrap also requires the root user.
     cluster.start_replica(1).await.unwrap();
     cluster.stop_replica(1).await;
     match MetadataServer::start(config_without_root.clone()).await {

@@ -1,4 +1,5 @@
-//! Tests of a cluster configuration (buckets and users) that is too large for one message.
+//! Tests of a cluster configuration (buckets and users) that is too large for one message. Clients
+//! load such a configuration in several pages.
 
 use crate::harness::Cluster;
 use crate::members::wait_until_caught_up;

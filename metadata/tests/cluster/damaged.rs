@@ -1,4 +1,5 @@
-//! Tests of recovering a replica whose tables are damaged on disk.
+//! Tests of recovering a metadata replica whose tables are damaged on disk. The tables are stored
+//! in fjall, an LSM storage engine.
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, wait_for_leader};
 use crate::members::{purge_logs, wait_until_caught_up};
@@ -12,8 +13,10 @@ use tenfour_types::MetaGroupId;
 /// order of creation.
 const OBJECTS_KEYSPACE: &str = "4";
 
-/// Returns a cluster with data, and the client that wrote it. Replica 3 is stopped. Its rows are in
-/// SSTable files rather than in fjall's journal, because it caught up by installing snapshots.
+/// Starts a cluster, writes objects and stops replica 3. Returns the cluster and the writer.
+///
+/// Replica 3 catches up by installing snapshots before it stops. Its rows are therefore in SSTable
+/// files rather than in fjall's journal.
 async fn start_cluster_with_sstables() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
@@ -34,8 +37,8 @@ async fn start_cluster_with_sstables() -> (Cluster, ObjectWriter) {
     (cluster, writer)
 }
 
-/// Inverts eight bytes in each SSTable file of one of a metadata group's fjall keyspaces, or of all
-/// its keyspaces if `keyspace_dir_name` is `None`.
+/// Inverts eight bytes in each SSTable file of the metadata group `group`. If `keyspace_dir_name`
+/// is given, only that fjall keyspace is corrupted.
 fn corrupt_sstable_files(replica_dir: &Path, group: MetaGroupId, keyspace_dir_name: Option<&str>) {
     let list_dir = |dir: PathBuf| {
         std::fs::read_dir(dir)
@@ -64,14 +67,15 @@ fn corrupt_sstable_files(replica_dir: &Path, group: MetaGroupId, keyspace_dir_na
 }
 
 /// Waits until all replicas hold the same rows, restarting any that fail. Also checks that the
-/// voters are still replicas 1, 2 and 3, which shows that no replica had to rejoin under a new id.
+/// voters are still replicas 1, 2 and 3. A replica that had discarded its store would have rejoined
+/// under a new id.
 async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
     let deadline = Instant::now() + TIMEOUT;
     for group in metadata.index_groups() {
         loop {
             cluster.restart_failed_replicas().await;
-            // Look up the digests by the replicas' direct addresses. Each replica is also listed
-            // under the addresses of the test proxies in front of it.
+            // `digests` may list a replica several times: under its own address, and under those of
+            // the test proxies in front of it. Use only its own address.
             let digests = metadata.table_digests(group).await;
             let digest_at = |address: &std::net::SocketAddr| {
                 let host_port = tenfour_types::HostPort::from(*address);
@@ -177,8 +181,9 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    // Stop replica 3 to keep the split pending. A split cannot finish until every replica has
-    // copied the parent group's tables for the child group.
+    // Stop replica 3 to keep the split pending. A split moves part of a parent group's keys to a
+    // new child group. It cannot finish until every replica has copied the parent's tables for the
+    // child.
     cluster.stop_replica(3).await;
     let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
     let child_group = start_split(metadata, writer.group_of("key-7")).await;
@@ -198,7 +203,7 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     cluster.stop_replica(1).await;
     corrupt_sstable_files(&cluster.replica_dir(1), child_group, Some(OBJECTS_KEYSPACE));
     cluster.start_replica(1).await.unwrap();
-    // Replica 1 cannot apply this write to its damaged copy.
+    // Replica 1 cannot apply this write to its damaged copy of the child group's tables.
     writer.write("key-7", 99).await;
     cluster.start_replica(3).await.unwrap();
     wait_until_split_finishes(&mut cluster, metadata).await;

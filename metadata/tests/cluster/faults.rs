@@ -1,5 +1,5 @@
-//! Tests of leader loss, partitions and full restarts: no acknowledged write is lost or applied
-//! twice, and no read is stale.
+//! Tests of leader loss, network partitions and full restarts. They check that no acknowledged
+//! write is lost or applied twice, and that no read is stale.
 
 use crate::harness::{
     Cluster, ObjectWriter, TIMEOUT, fetch_status, group_sharing_leader_with_group_0,
@@ -135,8 +135,8 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         {
             break (cluster, writer, group, old_leader);
         }
-        // On a busy machine, leadership may have moved so that no group shares group 0's leader.
-        // Start a new cluster.
+        // The test needs a group that has the same leader as group 0. On a busy machine there may
+        // be none, so try again with a new cluster.
         cluster.stop_all().await;
     };
     let key = (0..)
@@ -145,7 +145,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         .unwrap();
     let key = key.as_str();
     writer.write(key, 1).await;
-    // A client that knows only the old leader.
+    // Create a client that knows only the old leader's address.
     let old_leader_config = MetadataConfig {
         replica_addresses: vec![cluster.addresses[&old_leader_id].into()],
         ..cluster.client_config()
@@ -199,8 +199,8 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let write_result = commit_task.await.unwrap();
     assert_eq!(write_result, Err(MetadataError::OutcomeUnknown));
 
-    // The old leader must stop accepting heartbeats. Otherwise the new leader would miss them and
-    // mark the sending nodes down.
+    // The old leader must stop accepting heartbeats from storage nodes. Otherwise those heartbeats
+    // would not reach the new leader, which would mark the nodes down.
     while old_leader_client
         .send_heartbeat(Heartbeat::default())
         .await
@@ -318,8 +318,8 @@ async fn returning_replica_catches_up_from_log_archive() {
     for number in 0..90 {
         writer.write(&key_for(number), 2).await;
     }
-    // Purge the Raft logs beyond replica 3's position. It can then avoid a snapshot only by using
-    // the log archive, which keeps purged entries.
+    // Purge the Raft logs beyond replica 3's position. Purged entries remain in the log archive, so
+    // replica 3 should catch up from there without a snapshot.
     let last_log_indexes = |status: &MetadataStatus| -> Vec<u64> {
         let group_statuses = status
             .group_statuses()

@@ -1,5 +1,8 @@
 //! A test cluster of metadata replicas in temporary directories. Each pair of replicas talks
-//! through a proxy, which can simulate a partition.
+//! through a proxy, which can simulate a network partition.
+//!
+//! The replicas run several Raft groups (metadata groups). Group 0 holds the cluster configuration,
+//! and the other groups hold objects.
 
 use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +42,8 @@ pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
 static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 /// Returns an address that no other test will take, even while nothing listens on it. The loopback
-/// IP is derived from the process id, and this process never returns the same port twice.
+/// IP is derived from the process id, so other test processes use other IPs. Within this process,
+/// no port is returned twice.
 pub fn free_address() -> SocketAddr {
     let [.., pid_high_byte, pid_middle_byte, pid_low_byte] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(
@@ -184,8 +188,8 @@ impl Cluster {
         self.servers.extend(start_futures.await);
     }
 
-    /// Starts a replica with its usual configuration, in which replica 1 always has `bootstrap`
-    /// set.
+    /// Starts a replica with its usual configuration. Replica 1 is always started with
+    /// `may_bootstrap` set.
     pub async fn start_replica(&mut self, replica_id: u64) -> Result<(), StartError> {
         let config = MetadataServerConfig {
             may_bootstrap: replica_id == 1,
@@ -268,8 +272,8 @@ impl Cluster {
             .map(|(_, proxy)| &*proxy.upstream_shaper)
     }
 
-    /// Starts a proxy in front of a replica that was added later, so that `snapshot_gate` can delay
-    /// the snapshots sent to it. Returns the proxy's address.
+    /// Starts a proxy in front of the replica at `address`, and returns the proxy's address. Use it
+    /// for a replica that joins later, so that `snapshot_gate` can delay the snapshots sent to it.
     pub async fn start_proxy_for(&self, address: SocketAddr) -> SocketAddr {
         Proxy::start(address, Arc::clone(&self.snapshot_gate))
             .await
@@ -333,7 +337,8 @@ pub async fn wait_for_leader(metadata: &Metadata, group: MetaGroupId) -> u64 {
     panic!("timed out waiting for a leader of metadata group {group}");
 }
 
-/// The client, lease and bucket that a test needs to write objects.
+/// Writes and reads empty test objects directly through the metadata client. Each writer has its
+/// own bucket, and a lease from which it allocates command ids.
 pub struct ObjectWriter {
     pub metadata: Metadata,
     pub lease: Lease,
@@ -447,8 +452,8 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
     }
 }
 
-/// Lets a test delay snapshot transfers between replicas. Transfers are numbered from 1 as they
-/// start, and each waits until `allowed_count` reaches its number.
+/// Lets a test delay snapshot transfers between replicas. Transfers are numbered from 1 in the
+/// order in which they start. Transfer N waits until `allowed_count` is at least N.
 pub struct SnapshotGate {
     pub started_count: watch::Sender<u64>,
     /// Number of transfers allowed to proceed.
@@ -505,7 +510,8 @@ impl TrafficShaper {
     }
 }
 
-/// A TCP proxy that holds back the data of its connections during a simulated partition.
+/// A TCP proxy between two replicas. During a simulated partition, it keeps connections open but
+/// forwards no data.
 struct Proxy {
     address: SocketAddr,
     partition_flag: Arc<watch::Sender<bool>>,

@@ -1,4 +1,5 @@
-//! Tests of how a machine that has a join token, but not the cluster key, joins the cluster.
+//! Tests of joining a new machine to the cluster. The machine authenticates with a join token,
+//! because it does not have the cluster key yet.
 
 use crate::harness::{Cluster, cluster_key};
 use std::sync::Arc;

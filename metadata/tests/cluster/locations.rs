@@ -1,5 +1,5 @@
-//! Tests of moving metadata groups between replicas, under client load and while their leaders
-//! restart.
+//! Tests of moving metadata Raft groups between replicas, under client load and while their leaders
+//! restart. Group 0 holds the cluster configuration and coordinates the moves.
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, wait_for_leader};
 use crate::members::{purge_logs, start_new_replica};
@@ -16,8 +16,8 @@ use tenfour_types::MetaGroupId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Starts three voters, and a fourth replica that is a learner of group 0 and hosts no other group.
-/// Disables the automatic balancing of groups across replicas.
+/// Starts three voting replicas, and a fourth replica that is only a learner in group 0. Also
+/// disables the automatic balancing of groups across replicas.
 async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<ObjectWriter>) {
     let cluster = Cluster::start().await;
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
@@ -116,7 +116,7 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // A replica remembers across a restart that it has left a group.
+    // After a restart, the replica must not recreate the group that it has left.
     cluster.stop_replica(original_leader_id).await;
     cluster.start_replica(original_leader_id).await.unwrap();
     assert!(!group_dir.exists());
@@ -168,8 +168,10 @@ async fn move_resumes_after_replica_restarts() {
     wait_until_no_group_is_moving(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
-    // Splitting the moved group must create the child on the replicas that now host the parent.
-    // Then enable automatic balancing, which must even out the groups across the replicas.
+    // Split the moved group. The new child group must be created on the replicas that now host the
+    // parent.
+    //
+    // Then enable automatic balancing, which must spread the groups evenly across the replicas.
     let child_group = start_split(&metadata, group).await;
     wait_until_split_finishes(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child_group, &[2, 3, 4]).await;
@@ -226,7 +228,8 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
     // and keep it down until the child group has moved from replica 2 to replica 4.
     cluster.stop_replica(2).await;
     cluster.start_replica(3).await.unwrap();
-    // Connect only to wait until a majority of the replicas is available.
+    // `connect` returns once a majority of the replicas is available. The client itself is not
+    // needed.
     drop(cluster.connect().await);
     wait_until_split_finishes(&mut cluster, &metadata).await;
     metadata

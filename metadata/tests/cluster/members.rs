@@ -1,4 +1,7 @@
-//! Tests of replicas that fall behind, join and leave.
+//! Tests of metadata replicas that fall behind, join and leave.
+//!
+//! With `replace_lost` set, a replica that has lost its data rejoins the cluster under a new id.
+//! The harness still refers to it by its original id.
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, free_address};
 use std::net::SocketAddr;
@@ -122,8 +125,8 @@ async fn lost_replica_is_replaced() {
 async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     let (mut cluster, writer) = start_cluster_with_replace_lost().await;
 
-    // Remove the directory while the replica runs. Retry, since the replica may be creating files
-    // in it.
+    // Remove replica 3's directory while the replica runs. Retry, because the replica may be
+    // creating files in it.
     while std::fs::remove_dir_all(cluster.replica_dir(3)).is_err() {}
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
@@ -131,7 +134,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     assert!(reason.contains("directory was removed"), "{reason}");
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 
-    // Simulate bit rot in another replica's log.
+    // Simulate bit rot in replica 2's Raft log.
     writer.write("the newest", 7).await;
     let db_path = cluster.replica_dir(2).join("log/db");
     let find_entry_offset = || {
@@ -159,7 +162,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
         "the damaged store should be kept in the `lost` directory"
     );
 
-    // After a restart, the replica keeps its new id.
+    // Replica 2 has rejoined under the id 5. It keeps that id after a restart.
     cluster.stop_replica(2).await;
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
@@ -174,8 +177,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     writer.write("after", 1).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
 
-    // The restarted replica keeps its new id (5) even without `replace_lost`. But it must refuse to
-    // start if its configuration assigns id 5 to a peer.
+    // The replica keeps the id 5 even without `replace_lost`. But it must fail to start if its
+    // configuration assigns id 5 to a peer.
     cluster.stop_replica(2).await;
     cluster.replace_lost = false;
     cluster.start_replica(2).await.unwrap();
@@ -202,7 +205,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
 
-    // Replica 1 always starts with `bootstrap` set, and its configuration knows its peers only by
+    // Delete replica 1's data. Its configuration has `may_bootstrap` set, and lists its peers under
     // their old ids. Even so, it must rejoin instead of bootstrapping a new cluster.
     std::fs::remove_dir_all(cluster.replica_dir(1)).unwrap();
     cluster.start_replica(1).await.unwrap();
@@ -261,8 +264,8 @@ async fn client_survives_migration_of_all_replicas() {
             .await
             .unwrap();
         writer.write(&format!("moved-{old_id}"), 1).await;
-        // Add a user, as a configuration change that the test can wait for. Once the client sees
-        // it, the client also knows of the earlier membership change.
+        // Wait until the client knows of the membership change. To detect that, add a user after
+        // the change, and wait for the user to appear in the client's configuration.
         let access_key = format!("user-{old_id}");
         let user = User {
             access_key: access_key.clone(),
@@ -291,8 +294,8 @@ async fn client_survives_migration_of_all_replicas() {
         cluster.stop_replica(old_id).await;
         writer.write(&format!("stopped-{old_id}"), 1).await;
     }
-    // All replicas at the client's initial addresses have been removed. The client must also
-    // survive losing one of the replicas that it discovered.
+    // All replicas that the client was configured with are now gone, so it relies on those that it
+    // discovered. It must survive losing one of those too.
     new_replicas.remove(0).shutdown().await;
     writer.write("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
@@ -364,8 +367,8 @@ async fn rejoin_succeeds_if_replicas_old_id_is_removed_meanwhile() {
     cluster.stop_replica(3).await;
     std::fs::remove_dir_all(cluster.replica_dir(3)).unwrap();
 
-    // Let snapshots through one at a time until the replica has joined group 0, so that it is still
-    // joining the other groups.
+    // Allow snapshot transfers one at a time, and stop once the replica has joined group 0. The
+    // replica is then still waiting to join the other groups.
     cluster.snapshot_gate.allowed_count.send_replace(0);
     cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
@@ -453,9 +456,11 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
     (MetadataServer::start(config).await.unwrap(), listen_address)
 }
 
-/// Asserts that adding a replica again writes nothing to the Raft log. Otherwise every client retry
-/// would add a membership entry, which restarts replication. A snapshot transfer that takes longer
-/// than the client's timeout would then never finish.
+/// Asserts that adding an existing replica again writes nothing to the Raft log.
+///
+/// Otherwise every client retry would append a membership entry, and each such entry restarts
+/// replication. A snapshot transfer that takes longer than the client's timeout would then never
+/// finish.
 async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let fetch_log_positions = async || {
         let status = fetch_status(metadata).await;
@@ -503,7 +508,7 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voter_i
     }
 }
 
-/// Checkpoints every running replica, which triggers a log purge, and waits until each has purged
+/// Triggers a log purge by checkpointing every running replica. Waits until each replica has purged
 /// some entries in all of its groups.
 pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     for server in cluster.servers.values() {
@@ -528,8 +533,8 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     }
 }
 
-/// Triggers a log purge, and waits until it has passed the last log indexes in `earlier_status`.
-/// One follower per metadata group is enough. Group 0 is not checked.
+/// Triggers a log purge. For each metadata group except group 0, waits until some follower has
+/// purged beyond the group's last log index in `earlier_status`.
 async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.request_checkpoints().await;

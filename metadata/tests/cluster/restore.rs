@@ -1,5 +1,9 @@
-//! Tests of taking a consistent snapshot of all metadata groups while they change, and of restoring
-//! a cluster from that snapshot.
+//! Tests of backing up the metadata while it changes, and of restoring a cluster from a backup or
+//! from a surviving replica.
+//!
+//! The metadata is divided into Raft groups. Group 0 holds the cluster configuration, and the other
+//! groups hold objects. A backup has one snapshot per group, and a catalogue that lists those
+//! snapshots.
 
 use crate::harness::{
     CLUSTER_ID, Cluster, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, fetch_status, read,
@@ -65,8 +69,7 @@ async fn read_exports_into_backup(
     )
 }
 
-/// Returns the Raft log index at which a backup was taken, for each metadata group other than group
-/// 0.
+/// Returns each group's applied Raft log index at the time of the backup. Omits group 0.
 fn backup_log_indexes(catalogue: &Catalogue) -> GroupLogIndexes {
     catalogue
         .snapshots
@@ -179,8 +182,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     for key_number in 0..40u8 {
         writer.write(&format!("key-{key_number}"), key_number).await;
     }
-    // Create buckets while the backup is taken. The backup then catches configuration changes that
-    // are still propagating from group 0 to the other metadata groups.
+    // Keep creating buckets while the backup runs. The backup must then cope with configuration
+    // changes that group 0 has not yet forwarded to the other groups.
     let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
     let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
@@ -335,9 +338,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(reply, Err(IndexRejection::Locked));
         command_ticket.mark_decided();
     }
-    // The restore ends all earlier gateway leases. Group 0 announces this to the other metadata
-    // groups, which then reject commands sent under those leases. New leases get ids that were
-    // never used.
+    // The restore ends all earlier gateway leases. Once group 0 has told the other groups, they
+    // reject commands sent under those leases. New leases must get ids that were never used before.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old_lease_put = writer.put_command(
@@ -402,7 +404,7 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
         writer
             .write(&format!("new-{backup_number}"), backup_number as u8)
             .await;
-        // Restart a different replica before each backup, so that one of the restarts hits the
+        // Restart a different replica before each backup, so that at least one restart affects a
         // leader.
         let restarted_id = backup_number - 1;
         cluster.stop_replica(restarted_id).await;
@@ -515,8 +517,9 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
             read_etag_byte("new-4".to_owned()).await.is_some(),
             restored_backup_number == 4
         );
-        // A restore ends the backup series (a full backup and its increments). The next backup must
-        // be a full one, because the state that an increment would build on is lost.
+        // A restore ends the current backup series (a full backup and its incremental backups). The
+        // next backup must be a full one, because the state that an incremental backup would build
+        // on is lost.
         let series = match metadata
             .cluster_query(ClusterQuery::BackupSeries)
             .await

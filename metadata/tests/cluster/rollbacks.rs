@@ -11,8 +11,8 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 const OBJECT_COUNT: u8 = 50;
 
 /// Starts a cluster, writes objects, and leaves only replica 1 running. No other replica has those
-/// objects: replica 3 was down during the writes, and replica 2's directory has been rolled back to
-/// a copy from before them.
+/// objects. Replica 3 was down during the writes, and replica 2's directory is rolled back to a
+/// copy taken before the writes.
 async fn start_cluster_with_rollback() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;

@@ -1,4 +1,7 @@
-//! Tests of the metadata client's guarantees when nothing fails.
+//! Tests of the metadata service's guarantees to its clients while all replicas are healthy.
+//!
+//! A gateway sends commands under a lease. It periodically publishes watermarks, which tell the
+//! service which of its commands and reads have completed.
 
 use crate::harness::{
     Cluster, NODE_DOWN_AFTER, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, cluster_key, fetch_status,
@@ -163,7 +166,8 @@ async fn stripe_index_backfill_completes_automatically() {
     assert_eq!(indexed_row_count, 9);
 }
 
-/// Commits an object that has one stripe, in the placement group `number`. No shards are stored.
+/// Commits an object that has one stripe. `number` selects the object's key and the stripe's
+/// placement group. No shards are stored.
 async fn write_object_with_stripe(writer: &ObjectWriter, number: u8) {
     let key = format!("key-{number}");
     let group = writer.group_of(&key);
@@ -371,8 +375,8 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
             .unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         let map = metadata.refresh_map().await.unwrap();
-        // On a busy machine, `NODE_DOWN_AFTER` may already have passed, and the node is then
-        // rightly down again. In that case, skip the check and retry.
+        // On a busy machine, `NODE_DOWN_AFTER` may already have passed, so the node may correctly
+        // be down again. In that case, skip the check and retry.
         if start_time.elapsed() < NODE_DOWN_AFTER {
             assert_eq!(
                 (map.nodes[&node_id].state, ClusterSuccess::Epoch(map.epoch)),
@@ -644,8 +648,8 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
-    // Each `publish` tells the group which reads have ended. The group then frees only some of the
-    // overwritten data, depending on its load. Publish repeatedly until none is left.
+    // Publishing the watermarks tells the group that the read has ended. Each time, the group frees
+    // only some of the overwritten data, depending on its load. Repeat until none is left.
     let deadline = Instant::now() + TIMEOUT;
     while query_unfreed_data().await != IndexResponse::PendingRelease(None) {
         assert!(
@@ -657,8 +661,8 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
     }
 }
 
-/// Retries an idempotent command until its outcome is known. On a busy machine, committing a large
-/// entry can time out.
+/// Retries an idempotent request until its outcome is known. Retries are needed because committing
+/// a large Raft entry can time out on a busy machine.
 pub async fn retry_until_outcome_known<T>(
     attempt: impl AsyncFn() -> Result<T, MetadataError>,
 ) -> T {
@@ -691,7 +695,8 @@ async fn command_larger_than_a_raft_entry_is_rejected() {
             Precondition::Match(vec![etag; etag_count]),
         )
     };
-    // Commands of the maximum size take one log entry each, and replicate to all replicas.
+    // Commands just below the size limit are committed, and then fail their precondition. Each
+    // takes one log entry, which must reach all replicas.
     for _ in 0..6 {
         let reply = retry_until_outcome_known(async || {
             writer
@@ -749,8 +754,8 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     let keepalive_age = Duration::from_millis(status.holder_silence_ms[&lease.id()]);
     assert!(keepalive_age <= published_at.elapsed(), "{keepalive_age:?}");
     assert!(!lease.is_ended());
-    // The lease holder sends no commands, so it must learn from its keepalive that the lease has
-    // ended.
+    // End the lease without telling its holder. The holder sends no commands, so it can find out
+    // only from the response to its keepalive.
     let end_lease_command = ClusterCommand::EndLease { lease: lease.id() };
     metadata
         .cluster_command(end_lease_command)

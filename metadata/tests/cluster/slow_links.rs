@@ -48,8 +48,8 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
     let writer = ObjectWriter::new(cluster.connect().await).await;
     cluster.stop_replica(3).await;
     drop(cluster.connect().await);
-    // Concurrent commands share log entries. That makes the entries so large that sending one over
-    // the slow link takes longer than openraft's timeout.
+    // Write concurrently, so that many commands are batched into each log entry. Sending such a
+    // large entry over the slow link takes longer than openraft's timeout.
     let writes =
         (0..OBJECT_COUNT).map(|number| put_with_filler_header(&writer, format!("key-{number}")));
     futures::stream::iter(writes)

@@ -1,4 +1,5 @@
-//! Tests of splitting metadata groups while clients write, read and list.
+//! Tests of splitting metadata Raft groups while clients write, read and list. A split moves part
+//! of a parent group's keys to a new child group.
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT};
 use std::collections::BTreeSet;
@@ -124,8 +125,8 @@ impl WriteLoad {
     }
 }
 
-/// Writes an object the way a gateway does: after a rejection, refreshes the configuration and
-/// retries with a new command id.
+/// Writes an object the way a gateway does. If the command is rejected, refreshes the configuration
+/// and retries with a new command id.
 async fn write_with_retries(writer: &ObjectWriter, key: &str, etag_byte: u8) {
     let start_time = Instant::now();
     loop {
@@ -292,8 +293,8 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         assert!(start_time.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // The split does not take effect until every voter has copied the parent group's tables, and
-    // replica 3 is down.
+    // Replica 3 is down, so the split must stay pending. It takes effect only after every voter has
+    // copied the parent group's tables.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(
         fetch_split_status(metadata).await.current.unwrap().phase,
@@ -311,9 +312,9 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .unwrap();
     assert!(reply.is_err(), "{reply:?}");
 
-    // The next split gives its child the same group id as the cancelled split did. Replicas 1 and 2
-    // still have tables under that id. Those were copied from a different parent group, and must
-    // not be used.
+    // The next split reuses the cancelled split's child group id. Replicas 1 and 2 still have
+    // tables under that id. They must not use those tables, which were copied from a different
+    // parent group.
     start_split(metadata, MetaGroupId(1)).await;
     cluster.start_replica(3).await.unwrap();
     wait_until_split_finishes(&mut cluster, &writer.metadata).await;

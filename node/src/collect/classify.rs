@@ -1,6 +1,10 @@
-//! Classifies the shards stored on a disk (*copies*) as garbage or needed, from their stripes'
-//! metadata rows and the cluster map. The map assigns each shard position (*slot*) of a placement
-//! group to a disk. A row can record another disk for a shard; this is a *placement override*.
+//! Classifies the shards stored on a disk as garbage or needed, using their stripes' metadata rows
+//! and the cluster map. Terms:
+//!
+//! - A *copy* is one shard as stored on one disk.
+//! - A *slot* is one shard position of a placement group. The map assigns each slot to a disk.
+//! - A *placement override* is an entry in a stripe's row that puts a shard on another disk than
+//!   its slot's.
 //!
 //! Invariant: the decision to tombstone a copy always uses a cluster map that was fetched after the
 //! stripe rows. Such a map can be newer than a row, which is safe for two reasons:
@@ -30,7 +34,7 @@ pub(super) enum MapSource {
 #[derive(Default, Debug)]
 pub(super) struct CopyClassification {
     pub(super) garbage_copies: Vec<StoredCopy>,
-    /// Number of copies whose stripe is not committed yet, but still may be.
+    /// Number of copies whose stripe is not committed yet, but may still be committed.
     pub(super) undecided_count: u64,
     /// Number of copies whose stripe the metadata service cannot classify (`StripeState::Unknown`).
     /// They are kept.
@@ -111,8 +115,9 @@ impl GcWorker {
     }
 }
 
-/// Returns whether readers may need the copy of shard `shard_index` on `disk_id`, now or once a pending
-/// repair commits. If the stripe is still referenced, the copy is needed in any of these cases:
+/// Returns whether readers may need the copy of shard `shard_index` on `disk_id`, now or after a
+/// pending repair commits. If an object still references the stripe, the copy is needed in any of
+/// these cases:
 ///
 /// - A placement override points to this disk.
 /// - The shard's slot is assigned to this disk.
@@ -145,7 +150,8 @@ fn is_copy_needed(
     }
 }
 
-/// A deliberate bug, which the simulation tests must detect: garbage collection by elapsed time.
+/// A deliberate bug that the simulation tests must detect. It treats an uncommitted stripe as
+/// garbage after a timeout.
 #[cfg(feature = "planted-bugs")]
 mod by_clock {
     use super::{Bug, StripeId, is_planted};
@@ -156,7 +162,7 @@ mod by_clock {
     const TIMEOUT: Duration = Duration::from_millis(500);
     static FIRST_SEEN_AT: Mutex<BTreeMap<StripeId, SystemTime>> = Mutex::new(BTreeMap::new());
 
-    /// The bug: assumes that a stripe first seen long ago will never be committed.
+    /// Wrongly assumes that a stripe first seen long ago will never be committed.
     pub(super) fn is_expired(stripe_id: StripeId) -> bool {
         let elapsed_since =
             |first_seen_at: &SystemTime| first_seen_at.elapsed().unwrap_or_default();

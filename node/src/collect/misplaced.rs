@@ -1,6 +1,8 @@
-//! Speeds up garbage collection by skipping the stored shards (*copies*) that are on their *home
-//! disk*. The cluster map assigns each shard position (*slot*) of a placement group to a disk,
-//! which is the home disk of the shards in that slot.
+//! Speeds up garbage collection by skipping the shards that are on their home disk. Terms:
+//!
+//! - A *copy* is one shard as stored on one disk.
+//! - A *slot* is one shard position of a placement group.
+//! - A shard's *home disk* is the disk to which the cluster map assigns its slot.
 //!
 //! Nearly all copies are on their home disk. One metadata query lists the stripes in the disk's
 //! placement groups, and so covers thousands of copies. Only the remaining copies need a lookup per
@@ -55,9 +57,9 @@ impl GcWorker {
         slots: &DiskSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, GcError> {
-        // Return all copies if the cluster's feature level is too low for the `StripeIds` query.
-        // Also return all if a test has enabled the deliberate bug `VerifiedCopyNotPinned`, because
-        // this filter would hide that bug from the test.
+        // The `StripeIds` query is not available at the first cluster feature level. Also skip the
+        // filter if a test has enabled the deliberate bug `VerifiedCopyNotPinned`, which the filter
+        // would hide.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }

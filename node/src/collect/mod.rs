@@ -1,33 +1,34 @@
-//! Garbage collection: tombstones the shards on this node's disks that are no longer needed.
+//! Garbage collection: tombstones the shards on this node's disks that are no longer needed. Terms:
 //!
-//! A *copy* is one shard as stored on one disk. The cluster map assigns each shard position
-//! (*slot*) of a placement group to a disk, which is the *home disk* of the shards in that slot. A
-//! *sweep* scans all copies on one disk, and a *round* sweeps all disks.
+//! - A *copy* is one shard as stored on one disk.
+//! - A *slot* is one shard position of a placement group.
+//! - A shard's *home disk* is the disk to which the cluster map assigns its slot.
+//! - A *sweep* scans all copies on one disk, and a *round* sweeps all disks.
 //!
 //! **What is garbage.** There are two kinds:
 //!
-//! - A copy of a stripe that has no row in the stripe table and never will. Either the object was
-//!   deleted or replaced and has no readers left, or the stripe was never committed.
-//! - A surplus copy of a shard that, according to the stripe's row, is on another disk. Such copies
-//!   are left by hedged writes, by moving a slot to another disk, and by repairs that return a
-//!   shard to its home disk.
+//! - A copy of a stripe that has no row in the stripe table and never will. Either the stripe was
+//!   never committed, or its object was deleted or replaced and has no readers left.
+//! - A surplus copy, whose shard is on another disk according to the stripe's row. Such copies are
+//!   left by hedged writes, by slot moves, and by repairs that return a shard to its home disk.
 //!
 //! Only the metadata ([`StripeState`] and the map) decides what is garbage, never a clock.
 //!
-//! **Why it is safe** under concurrency is explained in `docs/adr/0006-garbage-collection.md`. In
-//! short:
+//! **Safety under concurrency** is explained in `docs/adr/0006-garbage-collection.md`. In short:
 //!
 //! - Copies that look like garbage are checked a second time, with a cluster map fetched after the
-//!   stripe rows. Meanwhile, [`DiskStore::lock_for_tombstoning`] stops this node from telling
-//!   repair that a copy on the disk exists.
+//!   stripe rows.
+//! - During that check, [`DiskStore::lock_for_tombstoning`] stops this node from telling repair
+//!   that a copy on the disk exists.
 //! - A copy on its shard's home disk is kept as long as the stripe row exists, even if the row
 //!   points to another disk.
 //! - Nothing is tombstoned if the metadata service has lost its state or was rolled back since the
-//!   disk last saw it (see `trust`).
+//!   last sweep of the disk (see `trust`).
 //!
-//! The collector does not persist its progress, so it scans everything again after a restart. Each
-//! disk stores only the id and the applied log indexes of the metadata state that it last saw. A
-//! round starts only if something has changed since the last round.
+//! A round starts only if something has changed since the last round. The collector does not
+//! persist its progress, so it scans everything again after a restart. To detect lost or
+//! rolled-back metadata, each disk stores the id of the metadata state and its applied Raft log
+//! indexes.
 //!
 //! [`StripeState`]: tenfour_metadata_client::api::index::StripeState
 
@@ -126,12 +127,12 @@ enum GcError {
     SweepTask(#[from] JoinError),
 }
 
-/// The disks that a round sweeps: those that were open when the round started, except any whose
-/// earlier sweep is still running.
+/// The disks that a round sweeps. These are the disks that were open when the round started, except
+/// any whose earlier sweep is still running.
 type DisksToSweep = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
 /// Sweeps that are waiting for an unresponsive disk. They are left running, because cancelling one
-/// would release the disk's tombstoning lock. The node could then tell repair that a copy exists
-/// while its tombstone is still being written.
+/// would release its `lock_for_tombstoning` guard. The node could then tell repair that a copy
+/// exists while its tombstone is still being written.
 type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<SweepStats, GcError>>>;
 
 /// The state that determines a round's result. While it is unchanged, another round would find no

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tenfour_metadata_client::api::cluster::GcProgress;
 
-/// Statistics of the garbage collection of one disk, or their sum over one pass (round) over all
+/// Garbage collection statistics for one disk, or summed over a round. A round is one pass over all
 /// disks. A copy is one shard as stored on one disk.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct SweepStats {

@@ -1,4 +1,4 @@
-//! Scans all shards that are stored on a disk (*copies*), and tombstones the garbage.
+//! Sweeps one disk: scans all its stored shards (*copies*), and tombstones the garbage in batches.
 //!
 //! Invariant: the sweep holds the disk's tombstoning lock from a batch's final metadata query until
 //! the batch's tombstones are durable. While the lock is held, this node cannot tell repair that a
@@ -59,8 +59,8 @@ impl DiskSweep<'_> {
             sweep_stats.unknown_copy_count += classification.unknown_count;
             garbage_candidates.extend(classification.garbage_copies);
             cursor = page.next;
-            // Write tombstones in batches. An on-disk tombstone record can list about seventy
-            // copies, and takes the same space if it lists only one.
+            // Write tombstones in batches. An on-disk tombstone record has a fixed size, and can
+            // list about seventy copies.
             while garbage_candidates.len() >= TOMBSTONE_BATCH_SIZE
                 || (cursor.is_none() && !garbage_candidates.is_empty())
             {
@@ -82,7 +82,7 @@ impl DiskSweep<'_> {
         Ok(sweep_stats)
     }
 
-    /// Waits for a disk operation, and notifies `stall_signal` if it exceeds the timeout. Keeps
+    /// Waits for a disk operation, and notifies `stall_signal` after `RESPONSE_TIMEOUT`. Keeps
     /// waiting after that, since the operation may still take effect.
     pub(super) async fn await_reporting_stall<T>(&self, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);

@@ -4,10 +4,12 @@
 //! classify every stored shard as garbage. One that was rolled back would classify everything
 //! written after the rollback point as garbage.
 //!
-//! Each metadata state has a random id, called its *mark* ([`StateMark`]). Each disk stores a
-//! *metadata incarnation*: the mark that the disk first saw, and each metadata group's applied log
-//! index. If the service's mark differs or an applied index has gone backwards, garbage collection
-//! on the disk is suspended. It resumes when an operator confirms that the new state references
+//! To detect this, each metadata state has a random id, called its *mark* ([`StateMark`]). Each
+//! disk stores the mark that it first saw, together with each metadata group's applied Raft log
+//! index. These values are the disk's *metadata incarnation*.
+//!
+//! Garbage collection on a disk is suspended if the service has a different mark, or if an applied
+//! index has gone backwards. It resumes when an operator confirms that the new state references
 //! every shard that is still needed. The confirmation assigns a new mark, so that a later rollback
 //! is detected too.
 //!
@@ -34,8 +36,8 @@ pub(crate) async fn find_disk_unknown_to_metadata(
     disks: &OpenDisks,
     metadata: &Metadata,
 ) -> Result<Option<DiskId>, MetadataError> {
-    // Bypass the cached map. A map cached before the reinitialisation has a higher epoch than any
-    // map from the new service, so a refresh would never replace it.
+    // Bypass the cached map. If it dates from before the reinitialisation, its epoch is higher than
+    // that of any map from the new service. A refresh would then never replace it.
     let map = match metadata
         .cluster_query(ClusterQuery::Map {
             known_epoch: Epoch(0),
@@ -57,8 +59,8 @@ pub(crate) async fn find_disk_unknown_to_metadata(
         .await
     {
         Ok(response) => response != ClusterResponse::BackupsBeforeRestore(None),
-        // The query is unavailable until the cluster's feature level is raised. Assume a restore,
-        // so that no reinitialisation is reported by mistake.
+        // The cluster's feature level is too low for this query. Assume a restore, so that no
+        // reinitialisation is reported by mistake.
         Err(MetadataError::FeatureLevelTooLow { .. }) => true,
         Err(error) => return Err(error),
     };
@@ -115,9 +117,11 @@ impl GcWorker {
 }
 
 impl DiskSweep<'_> {
-    /// Returns the metadata incarnation stored on the disk, or `None` if the disk does not trust
-    /// the current metadata state. Stores a new incarnation if the disk has none, or if an operator
-    /// has confirmed the current state.
+    /// Returns the disk's metadata incarnation, or `None` if the current metadata state is not
+    /// trusted.
+    ///
+    /// Adopts the current state by storing a new incarnation in two cases: the disk has none yet,
+    /// or an operator has confirmed this state.
     pub(super) async fn load_or_adopt_incarnation(
         &self,
     ) -> Result<Option<MetadataIncarnation>, GcError> {
@@ -130,8 +134,8 @@ impl DiskSweep<'_> {
                 return Ok(Some(incarnation));
             }
             Ok(None) => {}
-            // This metadata state was rolled back. `verify_and_advance_incarnation` saw an applied index go
-            // backwards, and recorded the rollback by storing the bitwise complement of the mark.
+            // The bitwise complement of the mark means that this state was rolled back.
+            // `verify_and_advance_incarnation` stores it when an applied index goes backwards.
             Ok(Some(MetadataIncarnation {
                 state_mark: stored_mark,
                 ..
@@ -165,10 +169,12 @@ impl DiskSweep<'_> {
         None
     }
 
-    /// Checks that the metadata service still has the mark in `incarnation`, and that none of
-    /// `applied_indexes` is below the index recorded there. On success, records `applied_indexes`
-    /// in `incarnation`. If an index has gone backwards, records on the disk that this metadata
-    /// state is untrusted.
+    /// Fails if the metadata was replaced or rolled back. It was replaced if its mark differs from
+    /// the one in `incarnation`. It was rolled back if any of `applied_indexes` is below the index
+    /// in `incarnation`.
+    ///
+    /// A rollback is recorded on the disk, so that this state stays untrusted. On success, copies
+    /// `applied_indexes` into `incarnation`.
     pub(super) async fn verify_and_advance_incarnation(
         &self,
         applied_indexes: &BTreeMap<MetaGroupId, u64>,

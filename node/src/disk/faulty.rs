@@ -1,9 +1,10 @@
 //! An in-memory disk with fault injection, for tests.
 //!
 //! The disk tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns
-//! the disk as a power cut would leave it. Flushed data and flushed directory entries survive, and
-//! a seed decides which unflushed blocks survive too. As on Linux, a failed flush loses the data
-//! that it should have flushed, and the next flush succeeds.
+//! the disk as a power cut would leave it. Flushed data and flushed directory entries survive. A
+//! seed decides which unflushed blocks survive too.
+//!
+//! As on Linux, the data of a failed flush never becomes durable, although the next flush succeeds.
 
 use super::{BLOCK_BYTES, Disk, FileIdentity, IoEngine, IoMode, Read};
 use parking_lot::Mutex;
@@ -44,8 +45,9 @@ pub struct Faults {
     pub fail_reads: bool,
     /// Reads that touch this offset, in any file, fail with `EIO`.
     pub unreadable_offset: Option<u64>,
-    /// A pair `(segment_number_limit, read_count)`. The next `read_count` reads from segment files
-    /// with a number below `segment_number_limit` fail with `EIO`.
+    /// A pair `(segment_number_limit, read_count)`. Makes the next `read_count` reads of segment
+    /// files fail with `EIO`. Only segments numbered below `segment_number_limit` are affected. A
+    /// segment file is one in which the store keeps shards.
     pub fail_segment_reads: (u32, u32),
     /// The next operation of this kind panics, to simulate a bug.
     pub panic_on: Option<DiskOp>,
@@ -62,9 +64,9 @@ pub struct Faults {
 pub enum DiskOp {
     /// [`Disk::create`].
     Create,
-    /// [`Engine::write`].
+    /// [`IoEngine::write`].
     Write,
-    /// [`Engine::read`].
+    /// [`IoEngine::read`].
     Read,
 }
 
@@ -90,8 +92,8 @@ struct FileContents {
 }
 
 impl FaultyDisk {
-    /// Creates an empty disk. `index_dir` is a real directory for the files of the shard index,
-    /// which do not go through this disk.
+    /// Creates an empty disk. The shard index bypasses the `Disk` trait, so it needs a real
+    /// directory, `index_dir`.
     pub fn new(index_dir: &Path) -> Self {
         Self {
             state: Arc::default(),
@@ -148,7 +150,7 @@ impl FaultyDisk {
         }
     }
 
-    /// Returns a copy of this disk as a process crash would leave it: all writes are visible, and
+    /// Returns a copy of this disk as a process crash would leave it. All writes are visible, but
     /// unflushed ones are still not durable.
     pub fn after_process_crash(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
@@ -232,8 +234,8 @@ impl FaultyDiskState {
     }
 }
 
-/// Counts one operation against a one-shot fault, and returns whether the fault fires now. The
-/// fault fires if `countdown` is already 0, and `countdown` then becomes `None`.
+/// Counts one operation towards a one-shot fault, and returns whether the fault fires now. It fires
+/// if `countdown` is already 0, which also resets `countdown` to `None`.
 fn count_down_to_fault(countdown: &mut Option<u32>) -> bool {
     match countdown {
         Some(0) => {

@@ -2,14 +2,14 @@
 //! flushed explicitly.
 //!
 //! A [`Disk`] knows nothing of shards or segments, never retries, and hides no errors. Data from
-//! [`Engine::write`] is durable only after a later [`Engine::flush`] of that file has returned.
+//! [`IoEngine::write`] is durable only after a later [`IoEngine::flush`] of that file has returned.
 //! A new file's name is durable only after [`Disk::flush_dir`].
 //!
 //! [`RealDisk`] uses a file system. [`FaultyDisk`] is in memory, and can drop, tear, delay or fail
 //! operations on demand.
 
-// Unsafe code is needed because the kernel holds raw buffer addresses until an io_uring read
-// completes (`ring`), and because block-aligned buffers are allocated manually (`aligned`).
+// Two modules need unsafe code. `ring` passes raw buffer addresses to io_uring, and `aligned`
+// allocates block-aligned buffers manually.
 #![allow(unsafe_code)]
 
 mod aligned;
@@ -40,7 +40,7 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, name: &str) -> io::Result<Self::File>;
     /// Returns a file's length in bytes.
     fn length(&self, file: &Self::File) -> io::Result<u64>;
-    /// Shortens a file to `bytes`. The new length is durable after [`Engine::flush`].
+    /// Shortens a file to `bytes`. The new length is durable after [`IoEngine::flush`].
     fn truncate(&self, file: &Self::File, bytes: u64) -> io::Result<()>;
     /// Takes an exclusive lock on `file`, which keeps other processes from using this disk until
     /// the file is closed.
@@ -65,7 +65,7 @@ pub trait Disk: Send + Sync + 'static {
             .map(Path::to_owned)
             .unwrap_or_default()
     }
-    /// Creates an engine for the calling thread.
+    /// Creates an I/O engine for the calling thread.
     fn engine(&self) -> io::Result<Self::IoEngine>;
     /// Returns the I/O mode, which is logged and shown by `tenfour status`.
     fn io_mode(&self) -> IoMode;
@@ -78,9 +78,9 @@ pub trait IoEngine: Send {
     /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined.
     /// Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
     fn write(&mut self, file: &Self::File, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
-    /// Extends the file from its current length, `start`, to `end` (`fallocate`). The new range
+    /// Extends the file with `fallocate` from its current length, `start`, to `end`. The new range
     /// reads as zeroes, although no zeroes are written. Fails with `Unsupported` if the file system
-    /// cannot do that.
+    /// lacks `fallocate`.
     fn allocate(&mut self, file: &Self::File, start: u64, end: u64) -> io::Result<()>;
     /// Reads each range completely, or sets that range's `result` to an error. A range beyond the
     /// end of the file fails with `UnexpectedEof`.
@@ -95,7 +95,7 @@ pub struct Read<'a, File> {
     pub offset: u64,
     /// The destination; its length is the length of the read.
     pub buffer: &'a mut [u8],
-    /// The outcome of the read, set by [`Engine::read`].
+    /// The outcome of the read, set by [`IoEngine::read`].
     pub result: io::Result<()>,
 }
 
@@ -118,8 +118,8 @@ pub struct IoMode {
     pub uses_io_uring: bool,
 }
 
-/// Zeroes the range from `start` to `end` with one vectored write, which uses the buffer `zero_buffer`
-/// as often as needed.
+/// Zeroes the range from `start` to `end` with one vectored write, whose parts all point to
+/// `zero_buffer`.
 pub(crate) fn write_zeroes<E: IoEngine>(
     engine: &mut E,
     file: &E::File,

@@ -2,8 +2,8 @@
 //! is not an event loop.
 //!
 //! Writes do not use the ring, because the kernel would hand large `O_DIRECT` writes to its worker
-//! threads. The store commits each batch of writes as one contiguous range. For such a range, a
-//! single `pwritev` achieves the same parallelism as the ring for half the CPU time.
+//! threads. Nor do they need it: the store writes each batch as one contiguous range. A single
+//! `pwritev` of that range is as parallel as the ring, and takes half the CPU time.
 //!
 //! Invariant: `read` does not return, or release its buffers, until every submitted read has
 //! completed.
@@ -31,9 +31,9 @@ impl ReadRing {
     /// Creates a ring, or returns `None` if the kernel forbids `io_uring` or lacks
     /// `IORING_OP_READ`.
     ///
-    /// Linux 5.1 added `io_uring`, but that opcode and opcode probing came only in 5.6
-    /// (io_uring_enter(2)). Without this check, every read on Linux 5.1 to 5.5 would fail with
-    /// `EINVAL`, and the disk would appear damaged.
+    /// Linux 5.1 to 5.5 have `io_uring`, but neither that opcode nor opcode probing (see
+    /// io_uring_enter(2)). Without the check, every read on those kernels would fail with `EINVAL`,
+    /// and the disk would appear damaged.
     pub(super) fn new() -> Option<Self> {
         let (ring, mut probe) = (IoUring::new(QUEUE_DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
@@ -69,7 +69,7 @@ impl ReadRing {
         }
     }
 
-    /// Submits all entries and waits for them; `results[i]` is the result of entry *i*.
+    /// Submits all entries and waits for them. Stores the result of entry `i` in `return_codes[i]`.
     ///
     /// # Safety
     /// Until this returns, the memory that the entries point to must stay valid, and nothing else

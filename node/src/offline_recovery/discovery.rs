@@ -1,5 +1,8 @@
-//! Finds all nodes and metadata replicas of a cluster whose metadata service is unavailable. The
-//! search can start from any node of the cluster.
+//! Discovers a cluster's storage nodes and metadata replicas while the metadata service is down,
+//! starting from the address of any storage node.
+//!
+//! Each node stores a *topology*, which lists the addresses of all nodes and metadata replicas. The
+//! nodes from which the search starts are called *seeds*.
 
 use super::nodes::{NodeAddress, open_domain_for};
 use crate::peer::{Peer, RESPONSE_TIMEOUT};
@@ -13,17 +16,17 @@ use tenfour_types::{ClusterId, NodeId, Wire};
 /// The result of [`discover_cluster`].
 #[derive(Debug, Default)]
 pub struct DiscoveredCluster {
-    /// The seed nodes (the addresses passed to [`discover_cluster`]), followed by the nodes that were
-    /// discovered through them. Includes nodes that did not respond.
+    /// The seeds, followed by the nodes that were discovered through them. Includes nodes that did
+    /// not respond.
     pub nodes: Vec<NodeAddress>,
-    /// The newest topology (the addresses of all nodes and metadata replicas) that any node
-    /// reported.
+    /// The newest topology that any node reported.
     pub topology: Option<Topology>,
 }
 
-/// Requests the stored topology from each seed node. Then does the same for the nodes listed in the
-/// newest topology, and repeats until no new address is found. One seed is enough even if its
-/// topology is stale, provided that the topology lists a node that still exists.
+/// Requests the stored topology from each seed. Then requests it from the nodes listed in the
+/// newest topology, and repeats until no new address is found.
+///
+/// One seed with a stale topology is enough, provided that it lists a node that still exists.
 pub async fn discover_cluster(
     cluster: ClusterId,
     cluster_key: &ClusterKey,

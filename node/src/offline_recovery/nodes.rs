@@ -1,8 +1,8 @@
-//! Reads disks over the network, through nodes that are waiting for the metadata service or running
-//! without it.
+//! Reads disks over the network during recovery, through nodes that are running without the
+//! metadata service.
 //!
-//! Transient failures are retried: a disk that is busy or still opening, or a broken connection. If
-//! a node stays unreachable, its requests are no longer retried, and its disks appear empty.
+//! A request is retried if the disk is busy or still opening, or if the connection breaks. If a
+//! node stays unreachable, its requests are no longer retried, and its disks appear empty.
 
 use super::{RecoveryDisks, RecoverySource, RecoverySourceError};
 use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
@@ -107,8 +107,8 @@ impl RecoveryDisks {
     }
 }
 
-/// Opens a transport `Domain` with the providers (TCP, verbs or shm) that these nodes' endpoints
-/// use.
+/// Opens a transport `Domain` that supports every transport in these nodes' endpoints (TCP, RDMA
+/// verbs or shared memory).
 pub(super) fn open_domain_for(
     cluster_key: &ClusterKey,
     addresses: &[NodeAddress],

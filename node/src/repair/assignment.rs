@@ -1,8 +1,10 @@
-//! Determines from a cluster map which shards of a stripe belong on this node's disks.
+//! Determines from a cluster map which shards of a stripe belong on this node's disks. Terms:
 //!
-//! Each stripe belongs to a placement group, which has one slot per shard index. The map assigns
-//! each slot to a disk, called the shard's home disk. After a reassignment, the slot is "moving"
-//! until repair has brought all its shards to the new disk.
+//! - Each stripe belongs to a placement group, which has one *slot* per shard index.
+//! - The map assigns each slot to a disk, which is the *home disk* of the slot's shards.
+//! - After a reassignment, the slot is *moving* until repair has brought all its shards to the new
+//!   disk. Its previous disks are its *sources*.
+//! - A shard that is not on its home disk has a *placement override* in its stripe's metadata row.
 
 use super::postponed::FailedShards;
 use crate::stripe_table::{ScanFallback, StripeRowScan};
@@ -16,10 +18,8 @@ use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ShardToRepair {
     pub(super) index: ShardIndex,
-    /// The disk that the cluster map assigns to the shard's slot in its placement group.
     pub(super) home_disk: DiskId,
-    /// The disk that holds the shard instead of its home disk, if any. The stripe's metadata row
-    /// records this as a placement override.
+    /// The disk to which the shard's placement override points, if it has one.
     pub(super) override_disk: Option<DiskId>,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct ShardToRepair {
 pub(super) struct RepairAssignment<'a> {
     map: &'a ClusterMap,
     local_disks: BTreeSet<DiskId>,
-    /// Placement group slots that are moving to a local disk, each with that disk.
+    /// The slots that are moving to a local disk, mapped to that disk.
     moving_slots: BTreeMap<(PlacementGroupId, ShardIndex), DiskId>,
     postponed_shards: Option<&'a FailedShards>,
 }
@@ -66,9 +66,11 @@ impl<'a> RepairAssignment<'a> {
         &self.moving_slots
     }
 
-    /// Returns whether `new_map` gives this node new repair work because of a loss. That is the
-    /// case if a slot moves here from a lost disk or from a node that is out, and this assignment
-    /// neither includes nor postpones that slot.
+    /// Returns whether a loss in `new_map` gives this node new repair work. That requires a slot
+    /// that meets both conditions:
+    ///
+    /// - It moves here from a lost disk, or from a node that the map marks as `Out`.
+    /// - This assignment neither includes nor postpones it.
     pub(super) fn has_new_losses(&self, new_map: &ClusterMap) -> bool {
         let is_source_lost = |source_disk_id: &DiskId| {
             let node = new_map
@@ -100,7 +102,7 @@ impl<'a> RepairAssignment<'a> {
             .any(|slot| !is_already_known(slot) && has_lost_source(slot))
     }
 
-    /// Returns the selectors for a stripe table scan. They match every row for which
+    /// Returns the filters for a scan of the stripe table. They match every row for which
     /// [`RepairAssignment::shards_to_repair`] may be non-empty.
     fn scan_selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..).map(PlacementGroupId).zip(&self.map.groups).flat_map(
@@ -159,8 +161,9 @@ impl<'a> RepairAssignment<'a> {
         row.shards().filter_map(shard_to_repair).collect()
     }
 
-    /// Returns 1 plus the number of further node losses that the stripe can survive, or 0 if it is
-    /// already unreadable. Lower ranks are more urgent.
+    /// Returns the stripe's urgency rank; lower is more urgent. The rank is 1 plus the number of
+    /// further node losses that the stripe can survive. It is 0 if the stripe is already
+    /// unreadable.
     pub(super) fn urgency_rank(&self, row: &StripeRow) -> usize {
         self.map
             .redundancy(row)

@@ -1,12 +1,13 @@
 //! Adapts the number of concurrent stripe repairs, so that repair uses only the disk and network
 //! capacity that clients leave idle.
 //!
-//! This node cannot see the load on the disks, network links and CPUs that a repair uses, so it
-//! takes repair latency as the signal. Concurrency grows while most repairs are nearly as fast as
-//! the fastest one. It shrinks, down to a minimum, when most repairs take several times as long.
+//! This node cannot see the load on the disks, network links and CPUs that a repair uses. It
+//! therefore infers the load from repair latency. Concurrency grows while most repairs are nearly
+//! as fast as the fastest one. It shrinks, down to a minimum, when most repairs take several times
+//! as long.
 //!
-//! Stripes that can survive at most one further node loss always get the maximum concurrency. So do
-//! all stripes if an operator has set `repair_bandwidth`.
+//! The maximum concurrency always applies to stripes that can survive at most one further node
+//! loss. It applies to all stripes if an operator has set `repair_bandwidth`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,12 +18,14 @@ const MAX_STRIPES_FLOOR: usize = 32;
 /// Initial and maximum concurrency per disk.
 const INITIAL_STRIPES_PER_DISK: usize = 4;
 const MAX_STRIPES_PER_DISK: usize = 24;
-/// Maximum bytes of shards being rebuilt at once, per disk.
+/// Maximum total size of the shards being rebuilt at once, per disk.
 ///
 /// Rebuilding a shard reads ten others, so ten times this amount is being read. In a small cluster,
-/// each disk then has about eight large shard reads queued, which is a full batch for its reader
-/// thread. A higher limit would not be faster: it would only cause more page faults on all nodes,
-/// and page faults cost more than the reconstruction itself.
+/// that queues about eight large shard reads on each disk, which fills one batch of its reader
+/// thread.
+///
+/// A higher limit would not be faster. It would cause more page faults on all nodes, and those cost
+/// more than the reconstruction itself.
 const MAX_BYTES_PER_DISK: usize = 8 << 20;
 /// A repair counts as slow if its latency exceeds `fastest latency * SLOW_FACTOR + SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
@@ -31,8 +34,8 @@ const SLOW_MARGIN: Duration = Duration::from_millis(20);
 /// the fastest repair of the current and the previous window.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
 /// A stripe's urgency rank is 1 plus the number of further node losses that it can survive. Stripes
-/// whose rank is at most `URGENT_RANK_MAX` get the maximum concurrency. Stripes whose rank is
-/// `AT_RISK_RANK` get twice the current limit.
+/// up to rank `URGENT_RANK_MAX` get the maximum concurrency. Stripes at rank `AT_RISK_RANK` get
+/// twice the current limit.
 const URGENT_RANK_MAX: usize = 2;
 const AT_RISK_RANK: usize = 3;
 
@@ -43,7 +46,8 @@ pub(super) enum RepairMethod {
     Reconstructed,
 }
 
-/// Key that groups repairs of comparable latency: the repair method, and log2 of the size in bytes.
+/// Repairs are compared only with others of the same class. A class is a repair method, and log2 of
+/// the repaired size in bytes.
 type LatencyClass = (RepairMethod, u32);
 
 pub(super) struct ConcurrencyLimit {

@@ -1,14 +1,15 @@
-//! Remote reconstruction. A node that holds another shard of the stripe (a helper) reconstructs a
-//! lost shard, and sends it to the node that will store it.
+//! Remote reconstruction. A *helper* is a node that holds another shard of a damaged stripe. It
+//! reconstructs the lost shard, and sends it to the node that will store it.
 //!
-//! In a cluster of 14 nodes, each node holds one shard of every stripe, so all shards of a lost
-//! disk must be rebuilt on other disks of the same node. Reconstructing them locally would pull ten
-//! times the lost data over that node's network links. The node therefore spreads the work over as
-//! many helpers as it can keep busy. It reconstructs a shard itself only if the helpers fail, for
-//! example because they lack memory.
+//! In a cluster of 14 nodes, each node holds one shard of every stripe. All shards of a lost disk
+//! must therefore be rebuilt on other disks of the same node. Reconstructing them there would pull
+//! ten times the lost data over that node's network links.
 //!
-//! Invariants: a helper stores nothing, and the requesting node accepts a shard only if it matches
-//! the digest in the stripe's metadata row.
+//! The node instead spreads the work over as many helpers as it can keep busy. It reconstructs a
+//! shard itself only if the helpers fail, for example because they lack memory.
+//!
+//! Invariants: a helper stores nothing. The requesting node accepts a shard only if it matches the
+//! digest in the stripe's metadata row.
 
 use super::resources::RepairResources;
 use super::sources::{
@@ -32,8 +33,8 @@ use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The helper's time limit for one reconstruction. The helper must respond in time: otherwise the
-/// requesting node abandons the connection, which also fails its other requests to this helper.
+/// The helper's time limit for one reconstruction. A late response would make the requesting node
+/// abandon the connection, which would also fail its other requests to this helper.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// After a helper rejects a request, other helpers are preferred for this long.
@@ -47,9 +48,11 @@ pub(crate) struct ReconstructionHelper {
 }
 
 impl ReconstructionHelper {
-    /// Reconstructs shard `index` of a stripe into `output_buffer`, which must be large enough for its
-    /// payload. Fails immediately with `Overloaded` if there is no memory for the ten input shards,
-    /// or if the rate limit would delay reading them too long.
+    /// Reconstructs shard `index` of a stripe into `output_buffer`, which must be large enough for
+    /// the shard.
+    ///
+    /// Fails immediately with `Overloaded` if there is no memory for the ten input shards, or if
+    /// the rate limit would delay reading them too long.
     pub(crate) async fn reconstruct_shard(
         &self,
         row: StripeRow,
@@ -109,8 +112,9 @@ impl ReconstructionHelper {
     }
 }
 
-/// Reconstructs a shard from ten input shards into `output_buffer`. If the result does not match the
-/// shard's digest, returns `Ok(Err(memory))` so that the caller can retry.
+/// Reconstructs a shard from ten input shards into `output_buffer`. If the result does not match
+/// the shard's digest, hands the buffer back as `Ok(Err(output_buffer))`, so that the caller can
+/// retry.
 fn reconstruct_and_verify(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -156,19 +160,21 @@ struct HelperLoad {
     rejected_at: Option<Instant>,
 }
 
-/// Counts as one reconstruction in progress on the helper `node`, until dropped.
+/// Counts as one reconstruction in progress on the helper `node_id`, until dropped.
 pub(super) struct HelperLoadGuard<'a> {
     loads: &'a HelperLoads,
     pub(super) node_id: NodeId,
 }
 
 impl HelperLoads {
-    /// Picks the least busy helper in `candidate_nodes`, removes it from the list, and adds one shard to its
-    /// load until the returned guard is dropped. Helpers that recently rejected a request come
-    /// last. Ties go to a helper that was used before, and then to the first in the list.
+    /// Removes the least busy helper from `candidate_nodes`. The returned guard adds one shard to
+    /// that helper's load until dropped.
     ///
-    /// Reusing helpers keeps their number small, which matters because each one needs memory for
-    /// ten shards and connections to all other nodes.
+    /// Helpers that recently rejected a request are picked last. Ties go to a helper that was used
+    /// before, and then to the first in the list.
+    ///
+    /// Reuse keeps the number of helpers small. That matters because each needs memory for ten
+    /// shards, and connections to all other nodes.
     pub(super) fn take_least_busy(
         &self,
         candidate_nodes: &mut Vec<NodeId>,

@@ -1,6 +1,6 @@
-//! Tracks recent fetch latency per disk, so that repair can read the 10 shards that it needs from
-//! the fastest of the 13 surviving disks. This takes load off disks that many stripes need, or that
-//! clients keep busy.
+//! Tracks recent fetch latency per disk. To rebuild a shard, repair needs any 10 of the stripe's 13
+//! other shards, and reads those on the fastest disks. This takes load off disks that are busy with
+//! other repairs or with clients.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -2,35 +2,39 @@
 //!
 //! **Division of work.** Each stripe belongs to a placement group, which has one *slot* per shard
 //! index. The cluster map assigns each slot to a disk, which is the *home disk* of the slot's
-//! shards. The node with that disk repairs those shards, so no two nodes repair the same shard and
-//! no coordinator is needed. When a disk is lost, its slots are reassigned to other disks, whose
-//! nodes rebuild the shards in parallel.
+//! shards. The node with that disk repairs those shards. No two nodes repair the same shard, so no
+//! coordinator is needed. When a disk is lost, its slots move to other disks, whose nodes rebuild
+//! the shards in parallel.
 //!
-//! Repair looks for three kinds of shards:
+//! A *round* is one pass over the shards that belong on this node. It looks for three kinds of
+//! shards:
 //!
 //! - Shards of slots that are moving to this node.
-//! - Shards that were written to a disk other than their home ([`tenfour_types::Override`]).
+//! - Shards that were written to a disk other than their home
+//!   ([`tenfour_types::PlacementOverride`]).
 //! - Local shards that a read found damaged.
 //!
-//! Stripes that can survive the fewest further losses come first. A shard whose home disk is full
-//! stays on another disk. If a stripe has several such shards, [`spread`] keeps them on different
-//! nodes. A lost shard is usually reconstructed by a node that holds another shard of its stripe
-//! ([`help`]).
+//! Stripes that can survive the fewest further losses are repaired first. A lost shard is usually
+//! reconstructed by a node that holds another shard of its stripe ([`help`]).
 //!
-//! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in
-//! `docs/adr/0005-repair.md`. In short:
+//! A shard whose home disk is full stays on another disk. If a stripe has several such shards,
+//! [`spread`] keeps them on different nodes.
 //!
-//! - A scan of the stripe table is trusted only if it started after every metadata group had
-//!   committed the map change.
-//! - Shards are immutable and identified by digest, so storing one twice is idempotent.
-//! - Repair sends two metadata commands: one marks slot moves as complete, and the other records
-//!   that shards are back on their home disks. Before applying either, the metadata service checks
-//!   it against the current state, and against the map epoch in which the slot last moved.
+//! **Safety under concurrency.** `docs/adr/0005-repair.md` explains why repair is safe during PUTs,
+//! overwrites, DELETEs and map changes. In short:
 //!
-//! Repair keeps no persistent state: after a restart it scans again, and skips the shards that it
+//! - After a map change, a scan of the stripe table is trusted only if every metadata group had
+//!   committed the change before the scan started.
+//! - Shards are immutable and identified by digest, so storing one twice is harmless.
+//! - Repair sends only two metadata commands. One marks slot moves as complete, and the other
+//!   records that shards are back on their home disks. The metadata service checks each against its
+//!   current state, and against the map epoch in which the slot last moved.
+//!
+//! Repair keeps no persistent state. After a restart it scans again, and skips the shards that it
 //! has already stored. It uses a bounded amount of memory, and only the disk and network capacity
-//! that clients leave idle ([`concurrency`]). Repair deletes nothing. It also does not search for
-//! damage; readers and `scrub` detect that.
+//! that clients leave idle ([`concurrency`]).
+//!
+//! Repair deletes nothing. It also does not search for damage; readers and `scrub` detect that.
 
 mod assignment;
 mod concurrency;
@@ -65,8 +69,8 @@ use tenfour_types::Scaled;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Interval between repair rounds while the cluster map is unchanged. A round is one pass over the
-/// shards that belong on this node. A new cluster map triggers a round immediately.
+/// Interval between repair rounds while the cluster map is unchanged. A new cluster map triggers a
+/// round immediately.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay until the next run of `spread_shards`, which relocates shards whose home disks are full.
 /// The first value applies if the last run moved any shards, and the second if it moved none.
@@ -197,7 +201,7 @@ impl RepairWorker {
                 next_spread_at = Instant::now() + spread_interval.scaled();
             }
             self.resources.release_pool_if_idle().await;
-            // Wait for a new map, or for the poll interval.
+            // Wait for a new map, or until `ROUND_INTERVAL` has passed.
             let _ = timeout(
                 ROUND_INTERVAL.scaled(),
                 self.metadata.wait_for_map_after(epoch),

@@ -1,5 +1,5 @@
-//! Connections to the nodes from which repair fetches shards. They are opened on demand, and kept
-//! for one repair round (one pass over this node's shards).
+//! Connections to the nodes from which repair fetches shards. They are opened on demand, and stay
+//! open for at least one repair round. A round is one pass over this node's shards.
 
 use crate::config::NodeConfig;
 use crate::peer::Peer;

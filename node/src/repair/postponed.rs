@@ -1,11 +1,15 @@
-//! Postpones the retry of shards that a repair round (one pass over this node's shards) failed to
-//! repair. A retry is expensive and usually fails again. It may reread every shard of a placement
-//! group slot, or read nine shards of a stripe only to find that no tenth is available.
+//! Postpones the retry of shards that a repair round failed to repair. A round is one pass over
+//! this node's shards.
+//!
+//! A retry is expensive and usually fails again. For example, it may read nine shards of a stripe
+//! only to find that no tenth is available. It may also reread all shards of a *slot*, which is one
+//! shard position of a placement group.
 //!
 //! All postponed shards are retried when the cluster map changes or a local disk has space again.
-//! Otherwise they are retried with exponential backoff. The backoff applies only to the shards that
-//! failed: shards that are newly damaged, or newly written to a disk other than their assigned one,
-//! are repaired without delay.
+//! Otherwise they are retried with exponential backoff.
+//!
+//! The backoff applies only to the shards that failed. Newly damaged shards are repaired without
+//! delay. So are shards that were newly written to a disk other than their assigned one.
 //!
 //! Invariant: if a slot is moving to this node and has postponed shards, its move is never reported
 //! as complete.
@@ -19,9 +23,8 @@ use tokio::time::Instant;
 
 /// Initial and maximum backoff.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// Maximum number of failed shards that are remembered individually. A further failed shard is
-/// retried in every round, without backoff, if it has a placement override (it is stored on a disk
-/// other than its assigned one).
+/// Maximum number of failed shards that are remembered individually. Beyond this limit, a failed
+/// shard that is stored away from its assigned disk gets no backoff, and is retried in every round.
 const TRACKED_SHARDS_MAX: usize = 1 << 18;
 
 /// Shards that could not be repaired.
@@ -86,9 +89,10 @@ impl PostponedShards {
         }
     }
 
-    /// Records the failures of a round, and starts or doubles the backoff. Call this only for a
-    /// round that skipped no postponed shards. The failures of any other round go unrecorded, so
-    /// the next round retries those shards.
+    /// Records the failures of a round, and starts or doubles the backoff.
+    ///
+    /// Call this only after a round that skipped no postponed shards. After any other round, leave
+    /// the failures unrecorded, so that the next round retries those shards.
     pub(super) fn record_round_failures(
         &self,
         conditions: RetryConditions,

@@ -1,4 +1,5 @@
-//! Repair progress counters, reported in heartbeats and shown by `tenfour status`.
+//! Repair progress counters, reported in heartbeats and shown by `tenfour status`. A round is one
+//! repair pass over this node's shards.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -11,8 +12,7 @@ pub(super) struct RepairCounters {
     shards_rebuilt: AtomicU64,
     bytes_rebuilt: AtomicU64,
     bytes_read: AtomicU64,
-    /// The number of disks that were in service at the start of the last complete round (one repair
-    /// pass over this node's shards).
+    /// The number of disks that were in service at the start of the last complete round.
     pub(super) checked_disk_count: AtomicUsize,
     /// The current round's start time, and the value of `bytes_rebuilt` at that time. `None`
     /// between rounds.

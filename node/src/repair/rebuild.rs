@@ -1,6 +1,11 @@
-//! Repairs one stripe. A shard needs repair if its home disk (the disk that the cluster map assigns
-//! to it) is on this node, and has no intact copy of it. Such a shard is copied from another disk,
-//! or reconstructed from ten other shards.
+//! Repairs one stripe, by copying each missing shard from another disk or by reconstructing it from
+//! ten other shards. Terms:
+//!
+//! - A shard's *home disk* is the disk that the cluster map assigns to it. This node repairs a
+//!   shard if it has the home disk, and that disk has no intact copy.
+//! - A *placement override* in the stripe's metadata row says that a shard is on another disk.
+//! - A *record* is a shard's header and payload, as they are written to disk.
+//! - A *helper* is another node that reconstructs a shard for this one.
 //!
 //! Invariants:
 //!
@@ -31,8 +36,7 @@ use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes};
 use tenfour_types::shard_service::{ShardChecksums, ShardError};
 use tenfour_types::{DiskId, Scaled, ShardIndex, StripeRow};
 
-/// Maximum number of other nodes (helpers) that are asked to reconstruct a shard, before this node
-/// reconstructs it itself.
+/// Maximum number of helpers to try before this node reconstructs a shard itself.
 const HELPER_ATTEMPTS_MAX: usize = 2;
 
 /// State shared by all stripe repairs of a round (one pass over this node's shards).
@@ -41,7 +45,7 @@ pub(super) struct RepairContext {
     /// Limits the rate of rebalancing, which moves intact shards to their new home disks.
     pub(super) rebalance_limiter: RateLimiter,
     pub(super) helper_loads: HelperLoads,
-    /// Local disks that rejected a shard because they are full or marked out. They get no more
+    /// Local disks that rejected a shard because they are full or out of service. They get no more
     /// shards in this round.
     pub(super) rejecting_disks: Mutex<BTreeSet<DiskId>>,
 }
@@ -54,8 +58,8 @@ enum LocalCopyStatus {
     Unknown,
 }
 
-/// Selects which disks a shard may be copied from. Poisoned disks (those taken out of service after
-/// a fatal error) may hang, so they are tried only if reconstruction fails.
+/// Selects which disks a shard may be copied from. A poisoned disk has been taken out of service
+/// after a fatal error. It may hang, so it is tried only if reconstruction fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SourceDisks {
     Healthy,
@@ -105,8 +109,7 @@ impl RepairJob {
         let (mut lost_shards, mut latency_sample) = (Vec::new(), None);
         let record_buffer_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing_shards.is_empty() {
-            // Shards are copied one at a time, so it is enough to reserve memory for one record (a
-            // shard's header and payload).
+            // Shards are copied one at a time, so it is enough to reserve memory for one record.
             let _reservation = context.sources.pool.reserve(record_buffer_bytes).await;
             for shard_to_repair in missing_shards {
                 let started_at = Instant::now();
@@ -123,9 +126,9 @@ impl RepairJob {
                                 &mut failed_shards,
                             )
                             .await;
-                        // If the shard has no placement override, it was copied only for
-                        // rebalancing. Report no latency in that case: rebalancing has its own rate
-                        // limit, so its duration does not indicate load.
+                        // A shard without a placement override was copied only for rebalancing.
+                        // Rebalancing has its own rate limit, so its duration does not indicate
+                        // load and is not reported.
                         latency_sample = shard_to_repair
                             .override_disk
                             .map(|_| (RepairMethod::Copied, started_at.elapsed()));
@@ -134,7 +137,7 @@ impl RepairJob {
                 }
             }
             // Use a helper only for a single lost shard. Several lost shards are reconstructed
-            // locally, which reads the ten inputs only once.
+            // locally, so that the ten input shards are read only once for all of them.
             if let [lost_shard] = lost_shards[..] {
                 let started_at = Instant::now();
                 if let Some(record) = context.reconstruct_on_helper(&row, lost_shard).await {
@@ -215,9 +218,9 @@ impl RepairJob {
 }
 
 impl RepairContext {
-    /// Checks whether the home disk already has an intact copy. If so, garbage collection keeps
-    /// that copy for as long as a stripe row references it (see
-    /// `docs/adr/0006-garbage-collection.md`).
+    /// Checks whether the home disk already has an intact copy. If it does, garbage collection will
+    /// keep that copy for as long as a stripe row references it. See
+    /// `docs/adr/0006-garbage-collection.md`.
     async fn check_local_copy(
         &self,
         row: &StripeRow,
@@ -247,9 +250,8 @@ impl RepairContext {
         }
     }
 
-    /// Fetches a shard from another disk that holds it: the disk named by the shard's placement
-    /// override, or a disk that its slot is moving away from. Returns the shard record to store on
-    /// the home disk.
+    /// Fetches a shard from another disk, and returns the record to store on the home disk. The
+    /// source is the disk in the shard's placement override, or one of its previous home disks.
     async fn copy_from_holder(
         &self,
         row: &StripeRow,
@@ -355,10 +357,11 @@ impl RepairContext {
     /// Reconstructs the lost shards from ten other shards, and stores those that match their
     /// digests. The rest stay in `lost_shards`.
     ///
-    /// The first attempt verifies only the result, and later attempts also verify each input. If
-    /// ten verified inputs still yield a mismatch, one input was already wrong when its checksum
-    /// was computed. That input is most likely a parity shard, so each further attempt uses all
-    /// available data shards and different parity shards.
+    /// The first attempt verifies only the result. Later attempts also verify each input.
+    ///
+    /// If ten verified inputs still yield a mismatch, one input was already wrong when its checksum
+    /// was computed. That input is most likely a parity shard. Each further attempt therefore uses
+    /// all available data shards, with a different choice of parity shards.
     async fn reconstruct_and_store(
         &self,
         row: &StripeRow,
@@ -379,7 +382,7 @@ impl RepairContext {
             let lost_indices: Vec<ShardIndex> =
                 lost_shards.iter().map(|shard| shard.index).collect();
             // If the attempt with unverified inputs failed, reread the same ten shards with
-            // verification, so that the node with the damaged copy detects the damage.
+            // verification. That also makes the node with the damaged copy notice the damage.
             let candidates = match candidates_to_reread.take() {
                 Some(candidates) => candidates,
                 None => {

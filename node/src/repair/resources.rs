@@ -1,6 +1,8 @@
-//! Repair's resources: registered memory, peer connections and latency statistics. Local repair and
-//! reconstruction for other nodes share these resources, so the settings `repair_memory` and
-//! `repair_bandwidth` limit their combined use.
+//! The memory, peer connections and latency statistics that repair uses.
+//!
+//! This node repairs its own shards, and also reconstructs shards for other nodes as a *helper*.
+//! Both share these resources, so the settings `repair_memory` and `repair_bandwidth` limit their
+//! combined use.
 //!
 //! Memory and connections are held only while they are needed.
 

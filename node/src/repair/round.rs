@@ -1,13 +1,14 @@
-//! A repair round: one pass that scans this node's part of the stripe table under one cluster map,
-//! and repairs the shards that it finds missing.
+//! A repair round. It scans the stripe table for shards that one version of the cluster map assigns
+//! to this node, and repairs those that are missing.
 //!
-//! When the map assigns a placement group slot (one shard index of the group's stripes) to a new
-//! disk, the slot's shards must move there. Invariant: such a move is reported as complete only if
-//! both of these hold:
+//! A *slot* is one shard position of a placement group. When the map assigns a slot to a new disk,
+//! the slot's shards must move there.
+//!
+//! Invariant: a move is reported as complete only if both of these hold:
 //!
 //! - For every stripe row in the last scan, the slot's shard is on the slot's new disk.
-//! - That scan started after every metadata group had committed the map change to its own log (as a
-//!   *fence* entry).
+//! - That scan started after every metadata group had committed the map change to its own Raft log.
+//!   The log entry for such a change is called a *fence*.
 //!
 //! Stripes committed after the scan started were written with this map, so their shards are already
 //! on the new disk.
@@ -37,8 +38,8 @@ use tokio::time::Instant;
 pub(super) enum RoundOutcome {
     /// Nothing is left to do.
     Done,
-    /// The round must start again: some metadata group has not committed the map change yet, or a
-    /// newer map has more urgent work.
+    /// The round must start again. Either a metadata group has not committed the map change yet, or
+    /// a newer map has more urgent work.
     Retry,
     /// Some shards cannot be repaired now.
     Incomplete,
@@ -170,8 +171,8 @@ impl<'a> RepairRound<'a> {
             .map(|(disk_id, _)| *disk_id)
     }
 
-    /// Returns repair jobs for the damaged shard copies on local disks that a stripe row still
-    /// references. Marks the other damaged copies as unreferenced.
+    /// Returns repair jobs for the damaged shards on local disks. A damaged shard that no stripe
+    /// row references gets no job, and is marked as unreferenced instead.
     async fn jobs_for_damaged_copies(&self) -> Result<Vec<RepairJob>, RoundError> {
         let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
         for disk_id in self.disks_in_service() {
@@ -247,9 +248,9 @@ impl<'a> RepairRound<'a> {
         !self.assignment_for_map(map).moving_slots().is_empty()
     }
 
-    /// Returns true if this node has no misplaced shard to fetch. A misplaced shard belongs on this
-    /// node, but a placement override in its stripe row says that it is on another disk. Uses the
-    /// cached cluster map.
+    /// Returns true if this node has no misplaced shard to fetch, according to the cached cluster
+    /// map. A shard is misplaced if it belongs on this node, but its stripe row locates it on
+    /// another disk.
     async fn has_no_misplaced_shards(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment_for_map(&map);

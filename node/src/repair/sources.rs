@@ -1,8 +1,10 @@
 //! Fetches a stripe's shards from local and remote disks, for copying and reconstruction.
 //!
-//! Invariant: fetched data is verified against the digest in the stripe's row before it is stored.
-//! For a reconstruction, it is enough to verify the result instead of the inputs ([`VerifyMode`]):
-//! that detects a wrong byte in any of the ten inputs just as reliably, for a tenth of the work.
+//! Invariant: fetched data is verified against the digest in the stripe's metadata row before it is
+//! stored.
+//!
+//! A reconstruction may verify its result instead of its ten inputs ([`VerifyMode`]). That detects
+//! a wrong input byte just as reliably, for a tenth of the work.
 
 use super::resources::{RepairPool, RepairResources};
 use crate::OpenDisks;
@@ -94,13 +96,17 @@ pub(super) fn reconstruct(
 }
 
 impl ShardSources {
-    /// Returns the reachable shards, except `lost_indices`, in the order in which to use them as
-    /// inputs for a reconstruction. Fails without reading anything if there are too few.
+    /// Returns the reachable shards, except `lost_indices`, in order of preference as inputs for a
+    /// reconstruction. Fails without reading anything if there are too few.
     ///
-    /// Shards on poisoned disks (taken out of service after a fatal error) always come last,
-    /// because such disks may hang. By default, local and fast disks come first, and ties are
-    /// rotated per stripe to spread the reads. If `first_parity_index` is set, the data shards come first
-    /// instead. The parity shards then follow, starting at that parity index.
+    /// By default, shards on local and fast disks come first. Ties are rotated per stripe, to
+    /// spread the reads.
+    ///
+    /// If `first_parity_index` is set, the data shards come first instead. The parity shards
+    /// follow, starting at that parity index.
+    ///
+    /// Shards on poisoned disks always come last. Such disks were taken out of service after a
+    /// fatal error, and may hang.
     pub(super) async fn rank_candidate_inputs(
         &self,
         row: &StripeRow,
@@ -146,8 +152,8 @@ impl ShardSources {
         Ok(ordered_candidates)
     }
 
-    /// Fetches the shards in `rank_candidate_inputs` in order, skipping unreadable ones, until there are
-    /// enough for a reconstruction.
+    /// Fetches the shards in `candidates` in order, until there are enough for a reconstruction.
+    /// Skips unreadable shards.
     pub(super) async fn fetch_inputs(
         &self,
         row: &StripeRow,

@@ -1,19 +1,22 @@
 //! Restores fault tolerance when misplaced shards cannot return to their home disks, because those
-//! disks are full. A shard's home disk is the one that the cluster map assigns to it, and a
-//! misplaced shard is stored on any other disk. If one node holds too many shards of a stripe, some
-//! are moved ("spread") to other nodes with free space. The least redundant stripes come first.
+//! disks are full. A shard's *home disk* is the one that the cluster map assigns to it. The shard
+//! is *misplaced* if it is stored on any other disk.
 //!
-//! As in all repair, the receiving node creates the copy, with no coordinator. Every node derives
-//! the moves from the stripe's metadata row and the reported disk usage
+//! If one node holds too many shards of a stripe, some are moved to other nodes with free space.
+//! This is called *spreading*. The least redundant stripes are spread first.
+//!
+//! The receiving node creates the copy, and there is no coordinator. Every node derives the moves
+//! from the stripe's metadata row and the reported disk usage
 //! ([`ClusterMap::plan_misplaced_shard_moves`]). If two nodes each conclude that they should
 //! receive a shard, both make a copy. The first to commit the new location wins, and the other copy
 //! becomes garbage.
 //!
 //! Until the commit, no row references the new copy, so garbage collection could tombstone it. The
-//! node therefore pauses tombstoning ([`crate::store::DiskStore::block_tombstoning`]), verifies the copy again,
-//! and resumes tombstoning only when the commit returns. If the node dies while the commit is in
-//! flight, the row may end up referencing a tombstoned copy. Scrub then finds the shard missing,
-//! and repair rebuilds it.
+//! node therefore pauses tombstoning with [`crate::store::DiskStore::block_tombstoning`]. It then
+//! verifies the copy again, commits, and resumes tombstoning.
+//!
+//! If the node dies while the commit is in flight, the row may end up referencing a tombstoned
+//! copy. Scrub then finds the shard missing, and repair rebuilds it.
 
 use super::assignment::ShardToRepair;
 use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
@@ -35,9 +38,9 @@ use tenfour_types::{CommandId, ConfigVersion, DiskId, LeaseId, Scaled, StripeRow
 
 /// Maximum number of stripes spread per scan.
 const STRIPES_PER_SCAN_MAX: usize = 1024;
-/// A disk can accept spread shards if its free space exceeds `1 / FREE_SPACE_DIVISOR` of its
-/// capacity plus `FREE_SHARDS_MIN` shards of the maximum size. That margin is reserved for the
-/// shards whose home is this disk.
+/// A disk accepts spread shards only while its free space exceeds a margin. The margin is `1 /
+/// FREE_SPACE_DIVISOR` of its capacity, plus `FREE_SHARDS_MIN` shards of the maximum size. It is
+/// reserved for the shards whose home is this disk.
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
@@ -57,8 +60,8 @@ pub(super) fn full_or_unhealthy_disks(status: &ClusterStatus) -> BTreeSet<DiskId
         .collect()
 }
 
-/// Scans the stripes that have misplaced shards, and copies to this node the shards that should be
-/// spread to it. Returns the number of shards moved.
+/// Scans the stripes that have misplaced shards, and copies here those shards that should be spread
+/// to this node. Returns the number of shards moved.
 pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundError> {
     if worker.metadata.level() < INDEX_COMMAND_COUNTS.level_of(&spread_command(Vec::new())) {
         return Ok(0);

@@ -1,5 +1,12 @@
-//! Runs the stripe repairs of a round (one repair pass over this node's shards), within the
-//! concurrency limit.
+//! Runs the stripe repairs of a round, within the concurrency limit. A round is one repair pass
+//! over this node's shards.
+//!
+//! Stripes are repaired in order of their *urgency rank*. The lower the rank, the fewer further
+//! node losses the stripe can survive.
+//!
+//! A shard's *home disk* is the one that the cluster map assigns to it. If the shard is stored
+//! elsewhere, its stripe's metadata row has an *override* that says where. Once the shard is back
+//! home, the override is cleared.
 
 use super::assignment::{RepairAssignment, ShardToRepair};
 use super::concurrency::ConcurrencyLimit;
@@ -20,12 +27,10 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
 use tokio::task::JoinSet;
 
-/// A placement override is an entry in a stripe's row for a shard that is stored outside its
-/// assigned (home) disk. Once the shard is back home, its override is cleared. This many overrides
-/// are cleared in one metadata command.
+/// Number of overrides that are cleared in one metadata command.
 const CLEAR_OVERRIDES_BATCH_SIZE: usize = 128;
-/// A round scans the stripe table once per urgency rank, and remembers up to this many stripes that
-/// it has already handled. The round's final scan checks any further stripes again.
+/// Maximum number of handled stripes that a round remembers between its scans of the stripe table.
+/// Stripes beyond this limit are checked again by the round's final scan.
 const HANDLED_STRIPES_MAX: usize = 1 << 20;
 /// Interval at which a scan checks whether an operator has changed the rebalance rate.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,8 +49,8 @@ pub(super) struct RoundScheduler<'a> {
     rate_refreshed_at: Option<Instant>,
     /// Epoch of the newest map that was checked for new losses.
     last_checked_epoch: Epoch,
-    /// Set if more shards were lost during the round. The round then ends early, and reports no
-    /// move of a placement group slot as complete.
+    /// Set if more shards were lost during the round. The round then ends early, without telling
+    /// the metadata service that any placement group slot is repaired.
     pub(super) must_restart: bool,
 }
 
@@ -143,9 +148,11 @@ impl<'a> RoundScheduler<'a> {
         self.finish_all_jobs().await
     }
 
-    /// Sets and returns `must_restart` if the newest cluster map assigns this node lost shards that
-    /// this round does not cover. Without a restart, those shards would have to wait until the
-    /// round ends, which may take hours.
+    /// Sets `must_restart` if the newest cluster map assigns this node lost shards that this round
+    /// does not cover. Returns `must_restart`.
+    ///
+    /// Without a restart, those shards would have to wait until the round ends, which may take
+    /// hours.
     fn check_for_new_losses(&mut self, assignment: &RepairAssignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.last_checked_epoch {

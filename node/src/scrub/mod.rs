@@ -1,10 +1,14 @@
 //! Scrub: periodically reads and verifies every shard on this node's disks, to find damage before a
 //! stripe needs the shard.
 //!
-//! Each disk has its own scrubber. A cycle (one pass over the disk) first compares the metadata
-//! service's stripe table with the disk's shard index, to find missing shards. It then reads every
-//! shard in the index, to find damaged ones. Missing and damaged shards are recorded in the disk's
-//! store ([`DiskStore::damaged_keys`]), where repair picks them up.
+//! Each disk has its own scrubber. One pass over the disk is a *cycle*, which has two phases:
+//!
+//! 1. Find missing shards, by comparing the metadata service's stripe table with the disk's shard
+//!    index.
+//! 2. Find damaged shards, by reading every shard in the index.
+//!
+//! Both kinds are recorded in the disk's store ([`DiskStore::damaged_keys`]), where repair picks
+//! them up.
 //!
 //! A scheduled cycle is paced to take most of [`ScrubConfig::cycle`]. A cycle that an operator
 //! requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a disk is serving
@@ -70,8 +74,8 @@ impl Scrub {
         }
     }
 
-    /// Passes on an operator's scrub request. Requests are numbered in increasing order, and each
-    /// disk that has not yet seen `covered_request_number` starts a cycle immediately.
+    /// Passes on an operator's scrub request. Requests are numbered in increasing order. Each disk
+    /// that has not yet seen `request_number` starts a cycle immediately.
     pub fn request_cycle(&self, request_number: u64) {
         self.latest_request_number
             .send_if_modified(|current_number| {

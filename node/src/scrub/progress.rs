@@ -51,8 +51,9 @@ impl ScrubCounters {
         }
     }
 
-    /// Sums the counters of all disks. An operator's scrub request counts as complete once every
-    /// disk in service has completed it. `pending_rebuilds` is left for the caller to fill in.
+    /// Sums the counters of all disks. The caller must fill in `pending_rebuilds`.
+    ///
+    /// An operator's scrub request counts as complete once every disk in service has completed it.
     pub(super) fn progress(
         &self,
         latest_request_number: u64,

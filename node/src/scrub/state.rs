@@ -34,16 +34,16 @@ pub(super) struct ScrubState {
     pub(super) cycle_start_s: u64,
     /// When the last cycle ended.
     pub(super) last_cycle_end_s: Option<u64>,
-    /// Operators' scrub requests are numbered in increasing order. This is the latest request that
-    /// the current cycle covers.
+    /// The number of the latest operator request that the current cycle will satisfy. Operators'
+    /// scrub requests are numbered in increasing order.
     pub(super) covered_request_number: u64,
     /// The number of the latest operator request that was completed.
     pub(super) completed_request_number: u64,
     /// Bytes that the cycle has read.
     pub(super) bytes_read: u64,
-    /// The cycle reads only copies whose write sequence number is below this limit, that is, copies
-    /// that existed when the cycle started. Without the limit, a cycle would never finish on a disk
-    /// that is written faster than it is scrubbed.
+    /// The disk's next write sequence number when the cycle started. The cycle skips copies that
+    /// were written since then. Otherwise it would never finish on a disk that is written faster
+    /// than it is scrubbed.
     pub(super) sequence_limit: u64,
 }
 
@@ -122,7 +122,7 @@ impl ScrubState {
         out
     }
 
-    /// Returns `None` unless `bytes` is a valid checkpoint of this version.
+    /// Returns `None` unless `bytes` is a valid checkpoint with the current `FORMAT_VERSION`.
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (&FORMAT_VERSION, mut rest) = bytes.split_first()? else {
             return None;
@@ -157,8 +157,10 @@ impl ScrubState {
     }
 }
 
-/// Returns the delay before a disk's first cycle. The delays are staggered by multiplying the disk
-/// id by the golden ratio: the fractional parts are evenly spread for any number of disks.
+/// Returns the delay before a disk's first cycle.
+///
+/// To stagger the disks, the delay depends on the fractional part of the disk id times the golden
+/// ratio. These fractions are evenly spread for any number of disks.
 fn first_cycle_delay(disk: DiskId, cycle_period: Duration) -> Duration {
     let fixed_point_fraction = disk.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle_period)

@@ -30,19 +30,18 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of connections to this node per session between a client and a gateway: the
-/// current connection and its replacement.
+/// Maximum number of connections to this node per client session. A client opens its session with a
+/// gateway. The limit allows for the current connection and its replacement.
 const CONNECTIONS_PER_SESSION_MAX: usize = 2;
-/// Maximum number of chunks (requested byte ranges of shards) that are held in memory for one
-/// client. This limits the memory that a stalled client withholds from the others.
+/// Maximum number of chunks that are held in memory for one client, so that a stalled client cannot
+/// starve the others. A chunk is a requested byte range of a shard.
 const CHUNKS_PER_CLIENT_MAX: usize = 4;
 const PRIVATE_POOL_BYTES: usize = CHUNKS_PER_CLIENT_MAX * SHARD_BYTES_MAX;
 /// A connection is closed if no data was sent to its client during a whole interval of this length.
 const IDLE_INTERVAL: Duration = Duration::from_mins(2);
 /// Interval between checks of whether a disconnected client has released its private pool.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a request to send data to a client waits for that client's connection to appear in
-/// `clients_by_session`.
+/// How long `wait_for_client` waits for a new connection to be added to `clients_by_session`.
 const REGISTRATION_WAIT: Duration = Duration::from_millis(250);
 
 /// A client connection with a valid ticket.
@@ -50,7 +49,8 @@ pub(super) struct Client {
     pub(super) connection: Connection,
     /// One permit for each chunk that may be held in memory for this client.
     pub(super) chunk_permits: Semaphore,
-    /// The random connection id that the client was sent in its `Admission`.
+    /// A random id for this connection. The node sends it to the client in the handshake
+    /// (`NodeAdmission`).
     connection_id: u64,
     /// Whether data was sent to this client in the current `IDLE_INTERVAL`.
     was_used: AtomicBool,
@@ -60,14 +60,16 @@ pub(super) struct Client {
 pub(super) struct DirectReadClients {
     /// The endpoints and transports that the node reports to gateways.
     pub(super) advertised_support: DirectReadSupport,
-    /// Set if the node serves direct reads over the RDMA dynamically connected (DC) transport.
+    /// RDMA resources for direct reads over the dynamically connected (DC) transport. `None` if
+    /// that transport is disabled.
     pub(super) dc_domain: Option<ForeignDomain>,
-    /// Set if the node has client listeners.
+    /// The buffer pool and transports of the client listeners. `None` if there are no listeners.
     listener_domain: Option<Domain>,
     node: NodeId,
     cluster_key: ClusterKey,
     private_pool_config: DomainConfig,
-    /// One permit for each `shm` client whose private pool fits into `client_bytes`.
+    /// Limits the number of `shm` clients. Their private pools together may use half of
+    /// `client_bytes`.
     private_pool_permits: Semaphore,
     /// The connections of each session, oldest first.
     clients_by_session: Mutex<HashMap<u64, Vec<Arc<Client>>>>,
@@ -219,8 +221,8 @@ impl DirectReadClients {
         }
     }
 
-    /// Accepts a connection, and keeps it in `clients_by_session` until the connection closes or becomes
-    /// idle, or the client sends anything.
+    /// Accepts a connection and registers it in `clients_by_session`. Returns after the connection
+    /// has closed. The node closes it if it becomes idle or if the client sends anything.
     async fn hold_connection(
         &self,
         incoming: IncomingConnection,

@@ -1,5 +1,5 @@
-//! Lists the shards that are stored on a disk (its "copies"), page by page, for use during a
-//! metadata restore.
+//! Lists a disk's shard copies, page by page, for a metadata restore. A copy is a shard as stored
+//! on one disk.
 
 use super::responses::{PendingResponse, StorageResponse};
 use crate::store::{CopyPage, DiskStore, ShardKey, StoredCopy};

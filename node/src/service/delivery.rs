@@ -1,8 +1,8 @@
 //! Serves direct reads (`tenfour_types::direct`). In a *delivery*, a gateway asks this node to
 //! write a chunk (a byte range of one shard) straight into a client's memory.
 //!
-//! Invariant: a client receives exactly the requested bytes, and only after the blocks that hold
-//! them have been verified against the digest in the request.
+//! Invariant: a client receives exactly the requested bytes. Before they are sent, the checksum
+//! blocks that hold them are verified against the shard digest in the request.
 
 use super::SharedNodeState;
 use crate::store::{FetchRange, FetchedBlocks, ReadOptions, ShardKey, fetch_buffer_bytes};
@@ -30,8 +30,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum number of deliveries in progress for one gateway. Further deliveries are rejected.
 const DELIVERIES_MAX: usize = 1024;
-/// How long a delivery waits for memory. Waiting longer is pointless, because by then the gateway
-/// has sent the chunk to the client itself.
+/// How long a delivery waits for a buffer or a permit. After this long, the gateway has already
+/// fallen back to sending the chunk itself.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The digest of the delivered chunk, or why the delivery failed.
@@ -44,7 +44,7 @@ struct VerifiedChunk {
 }
 
 impl VerifiedChunk {
-    /// Moves the chunk into `buffer`, which must have the chunk's length.
+    /// Copies the chunk to `buffer`, which then replaces `self.data`. The lengths must be equal.
     fn move_into(&mut self, mut buffer: Buffer) {
         buffer.copy_from_slice(&self.data);
         self.data = buffer.freeze();
@@ -56,9 +56,11 @@ pub(super) struct GatewayDeliveries {
     node_state: Arc<SharedNodeState>,
     gateway_connection: Connection,
     delivery_permits: Arc<Semaphore>,
-    /// Deliveries over the dynamically connected (DC) transport whose chunks have been read and
-    /// that await the gateway's `StartWrite`. The key is the id of the `Deliver` request; the
-    /// channel receives the id of the `StartWrite` request.
+    /// Deliveries that have read their chunk and are waiting for the gateway's `StartWrite`. Used
+    /// only with the RDMA dynamically connected (DC) transport.
+    ///
+    /// The key is the id of the `Deliver` request. The channel carries the id of the `StartWrite`
+    /// request.
     deliveries_awaiting_start_write: Mutex<HashMap<u32, oneshot::Sender<u32>>>,
 }
 
@@ -101,8 +103,8 @@ impl GatewayDeliveries {
         });
     }
 
-    /// Handles `StartWrite`: tells the delivery that was requested with the id `deliver_request_id`
-    /// to write its chunk. Responds with `Expired` if that delivery is no longer waiting.
+    /// Tells the waiting delivery identified by `deliver_request_id` to write its chunk. Responds
+    /// with `Expired` if it is no longer waiting.
     pub(super) async fn start_write(&self, request_id: u32, deliver_request_id: u32) {
         let sender = self
             .deliveries_awaiting_start_write
@@ -151,9 +153,12 @@ impl GatewayDeliveries {
         Ok(chunk.digest)
     }
 
-    /// Reads the chunk, reports it as ready, and writes it to the client if the gateway sends
-    /// `StartWrite` within `DC_WRITE_START_TIMEOUT`. After that timeout, the gateway can be sure
-    /// that this node will not start the write, even if the node is unresponsive.
+    /// Delivers a chunk over the DC transport, in two steps. First reads the chunk and reports it
+    /// as ready. Then writes it to the client, if the gateway sends `StartWrite` within
+    /// `DC_WRITE_START_TIMEOUT`.
+    ///
+    /// After that timeout, the gateway knows that no write will start, even if this node is
+    /// unresponsive.
     async fn write_to_dc_target(
         &self,
         request_id: u32,
@@ -235,9 +240,11 @@ impl GatewayDeliveries {
         ))
     }
 
-    /// Reads the checksum blocks that cover the chunk into `read_pool`, and verifies them. A
-    /// shared-memory client maps `client_pool`. For such a client, copies only the chunk into that
-    /// pool, because the blocks may hold bytes that the client must not see.
+    /// Reads the checksum blocks that cover the chunk into a buffer from `read_pool`, and verifies
+    /// them.
+    ///
+    /// `client_pool` is memory shared with the client. If it is given, only the requested bytes are
+    /// copied into it, because the client must not see the other bytes of those blocks.
     async fn read_chunk(
         &self,
         delivery: &ChunkDelivery,
@@ -272,8 +279,9 @@ impl GatewayDeliveries {
         };
         let (sender, receiver) = oneshot::channel();
         let client_pool_clone = client_pool.cloned();
-        // Hash and copy on the disk's reader thread. The bytes are still in that CPU's cache, and
-        // each disk has its own reader thread, whereas all connections share one thread.
+        // This callback hashes and copies on the disk's reader thread, where the data is still in
+        // the CPU cache. That also spreads the load: each disk has its own reader thread, but all
+        // connections share one network thread.
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error).and_then(|blocks| {
                 let mut chunk =
@@ -315,8 +323,8 @@ async fn acquire_with_timeout<T, E>(
         .ok_or(ShardError::Overloaded)
 }
 
-/// Extracts the bytes at `chunk_range` of the shard's payload from the blocks that cover them, and
-/// computes their digest.
+/// Extracts the chunk from the fetched checksum blocks, and computes its digest. `chunk_range` is
+/// relative to the start of the shard's payload.
 fn extract_chunk(
     blocks: FetchedBlocks<Buffer>,
     chunk_range: Range<usize>,

@@ -1,13 +1,14 @@
 //! Rejects requests that were made with an outdated cluster map. The map's version is its *epoch*.
 //! The map assigns each *slot* (one shard index of a placement group) to a disk.
 //!
-//! The check is not needed to protect data. Shards are looked up by id and digest, and if a stripe
-//! was written with an old map, the metadata service records the disks that were actually used. The
-//! check only saves work: a shard that is stored on its slot's former disk would have to be moved
-//! by repair.
+//! The check is not needed to protect data. Shards are looked up by id and digest. If a stripe was
+//! written with an old map, the metadata service records the disks that were actually used.
 //!
-//! Few requests are therefore rejected. Most map changes cause no rejections at all: for example a
-//! node going down or returning, a completed slot move, or moves of other nodes' slots.
+//! The check only saves work. Without it, a shard could be stored on its slot's former disk, and
+//! repair would have to move it.
+//!
+//! Few requests are therefore rejected. For example, none are rejected because a node went down or
+//! came back, a slot finished moving, or slots moved between other nodes. The rules are:
 //!
 //! - A *store* is rejected if, since the sender's epoch, a slot was moved off the destination disk,
 //!   or that disk stopped accepting shards.
@@ -20,9 +21,9 @@
 //! Invariant: a sender whose map is as new as this node's is never rejected as stale. A rejected
 //! sender therefore needs to refresh its map and retry only once.
 //!
-//! A disk serves no requests if the disk or its node is marked out. A poisoned disk (one that had a
-//! fatal error) accepts no writes, but still serves reads: its shards are verified like any others,
-//! and may be the last copies.
+//! A disk serves no requests if the disk or its node is marked out. A poisoned disk is one that had
+//! a fatal error. It accepts no writes, but still serves reads, because it may hold the last copy
+//! of a shard and checksums catch corruption.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -53,7 +54,7 @@ impl EpochCheck {
         }
     }
 
-    /// Checks whether a sender whose map has this epoch may store a shard on the disk.
+    /// Checks whether a sender whose map is at `sender_epoch` may store a shard on the disk.
     pub(super) fn check_store(&self, disk: DiskId, sender_epoch: Epoch) -> Result<(), ShardError> {
         let latest_map = self.latest_map.read();
         match latest_map.is_stale_sender(disk, sender_epoch) {
@@ -94,7 +95,7 @@ impl EpochCheck {
         self.latest_map.read().map.epoch
     }
 
-    /// Applies a newer map; older ones are ignored.
+    /// Replaces the known map if `map` is newer.
     pub(crate) fn set_map(&self, map: &Arc<ClusterMap>) {
         if map.epoch <= self.epoch() {
             return;
@@ -109,9 +110,11 @@ impl EpochCheck {
         latest_map.map = Arc::clone(map);
     }
 
-    /// Returns the local disks that had a placement group slot moved off them, or stopped accepting
-    /// new shards, between two maps. After a restart, `old_map` is empty. The result is then every
-    /// local disk from which a slot is still moving.
+    /// Returns the local disks that lost a slot or stopped accepting new shards between the two
+    /// maps.
+    ///
+    /// After a restart, `old_map` is empty. The result is then every local disk from which a slot
+    /// is still moving.
     fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
         let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node_id);
         let mut disks: Vec<DiskId> = match old_map.epoch {
@@ -167,7 +170,7 @@ mod tests {
 
     const LOCAL_DISK: DiskId = DiskId(1);
 
-    /// Builds a cluster in which each node has one disk with the same id.
+    /// Builds a cluster map with one disk per node. Each disk has the same id as its node.
     fn build_map(node_count: u32) -> ClusterMap {
         let mut map = ClusterMap {
             epoch: Epoch(5),
@@ -225,8 +228,8 @@ mod tests {
             Ok(()),
             "failures of other nodes and disks do not make a sender stale"
         );
-        // Double the cluster, so that slots move off every node. A single new node might take only
-        // the poisoned disk's slots.
+        // Double the cluster, so that slots move off every node. If only one node were added, it
+        // might take over just the poisoned disk's slots.
         advance_epoch(&epoch_check, &mut map, |map| {
             (15..=28).for_each(|id| add_node(map, id));
             map.groups = rebalance(&map.groups, map);

@@ -91,8 +91,8 @@ fn slots_message_bytes(slot_count: u16) -> usize {
     .len()
 }
 
-/// The listeners of the shard service and for direct reads by clients, and the tasks that serve
-/// their connections.
+/// The node's listeners and the tasks that serve their connections. Covers both the shard service
+/// and direct reads by clients.
 pub(crate) struct Listeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,

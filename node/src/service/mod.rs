@@ -1,12 +1,14 @@
 //! The shard service, through which gateways and repairing nodes store and fetch shards. Its
 //! protocol is defined in `tenfour_types::shard_service`.
 //!
-//! Each connection is served by one task, and the disk threads send their results to that task's
-//! queue. Peers write shards into *staging slots*: buffers of registered memory that are divided
-//! among peers as they connect.
+//! Each connection is served by one task. The disks' threads send their results to that task's
+//! queue.
 //!
-//! Invariant: whatever a peer sends, and however it fails, its staging slots return to the pool and
-//! other peers are unaffected.
+//! Peers write shards into *staging slots*, which are buffers of registered memory. Each peer gets
+//! its own slots when it connects.
+//!
+//! Invariant: a peer that misbehaves or fails does not affect other peers. Its staging slots always
+//! return to the pool.
 
 mod clients;
 mod copies;
@@ -43,7 +45,8 @@ pub(crate) struct SharedNodeState {
     /// The state of the disks that are not open.
     pub(crate) unopened_disk_states: watch::Sender<DiskOpenStates>,
     pub(crate) epoch_check: EpochCheck,
-    /// Reconstructs shards for other nodes, while repair is running.
+    /// Reconstructs shards on behalf of other nodes. Available only while this node's repair task
+    /// is running.
     reconstructor: RwLock<Weak<ReconstructionHelper>>,
     /// The addresses of all nodes and metadata replicas, as last reported by the metadata service.
     topology: RwLock<Option<Arc<Topology>>>,
@@ -52,7 +55,7 @@ pub(crate) struct SharedNodeState {
     cluster: ClusterId,
     node: NodeId,
     slots_per_peer: u16,
-    /// Whether the node serves only metadata backups, for a restore.
+    /// Whether the node serves only the shards of metadata backups. Set during a metadata restore.
     backups_only: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Results that storage threads and reconstruction tasks send back to a connection's task.
+//! Results that storage threads and reconstruction tasks send back to the task that serves a peer's
+//! connection.
 
 use crate::store::{FetchedBlocks, StoreOutcome};
 use bytes::Bytes;
@@ -37,12 +38,12 @@ pub(super) enum StorageResponse {
         request_id: u32,
         result: Result<ShardCopyPage, ShardError>,
     },
-    /// The storage thread exited and dropped a job of this peer.
+    /// A storage thread exited without finishing one of this peer's requests.
     JobDropped,
 }
 
-/// A pending RDMA WRITE of fetched shard data to a peer, and the `Fetched` message to send after
-/// it.
+/// The response to a successful fetch: shard data to send to the peer by RDMA WRITE, followed by a
+/// `Fetched` message.
 #[derive(Clone)]
 pub(super) struct FetchReply {
     shard_data: Frozen,
@@ -117,6 +118,6 @@ pub(super) struct FetchRequest {
     pub(super) destination: Remote,
     /// The epoch of the requesting peer's cluster map, if the request includes one.
     pub(super) epoch: Option<Epoch>,
-    /// Whether the requesting peer verifies the block checksums itself, so that this node need not.
+    /// Set if the peer verifies the block checksums itself.
     pub(super) skip_verification: bool,
 }

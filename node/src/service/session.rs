@@ -1,14 +1,20 @@
-//! Serves one peer connection, from the initial grant of its staging slots until the connection
-//! closes. A staging slot is a buffer of registered memory into which the peer writes one shard
-//! record (header and payload) at a time.
+//! Serves one peer connection to the shard service.
+//!
+//! The session starts by granting the peer write access to its staging slots. A staging slot is a
+//! buffer of registered memory. The peer writes one shard record (header and payload) into it at a
+//! time.
 //!
 //! A single task owns all of the session's state. It handles peer messages and storage responses in
 //! sequence, and never waits for a disk. When possible, the disks' reader threads send fetched
 //! shards to the peer directly.
 //!
-//! Each staging slot cycles through these states: granted → written by the peer → sealed (the peer
-//! can no longer change it) → verified → passed to the disk's thread → granted again, in the
-//! message that acknowledges the write. No data is copied.
+//! Each staging slot goes through this cycle, without any data being copied:
+//!
+//! 1. The node grants the peer write access.
+//! 2. The peer writes a record.
+//! 3. The node seals the slot, which revokes the peer's access, and verifies the record.
+//! 4. The disk's thread stores the record.
+//! 5. The node acknowledges the write. The same message grants the slot again.
 //!
 //! Invariant: a successful `Stored` response is sent only after the disk's group commit has
 //! produced a [`Durable`] token.
@@ -50,9 +56,9 @@ const VERIFY_REQUESTS_MAX: usize = 4;
 /// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
 
-/// Over `tcp`, a disk's reader thread sends a fetch's result itself only up to this size. It leaves
-/// larger results to the session's task: sending over `tcp` copies and encrypts the data, which
-/// would delay the thread's other reads.
+/// Maximum size of a fetch result that a disk's reader thread sends itself over `tcp`. The
+/// session's task sends larger results. Sending over `tcp` copies and encrypts the data, which
+/// would delay the reader thread's other reads.
 const READER_THREAD_TCP_BYTES_MAX: u32 = 64 << 10;
 
 struct PendingVerify {
@@ -70,8 +76,8 @@ pub(super) struct PeerSession {
     staging_slot_grants: Vec<Option<Grant<Unsealed>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
-    /// Fetches that are waiting for a buffer, in arrival order. `pending_buffer_lease` is the buffer
-    /// allocation for the first of them.
+    /// Fetches that are waiting for a buffer, in arrival order. `pending_buffer_lease` allocates
+    /// the buffer for the first one.
     waiting_fetches: VecDeque<FetchRequest>,
     pending_buffer_lease: Option<BufferLeaseFuture>,
     /// Number of fetches that have a buffer and are not finished. Shared with the reader threads,
@@ -80,7 +86,8 @@ pub(super) struct PeerSession {
     listings_in_flight: usize,
     pending_verify_requests: HashMap<u32, PendingVerify>,
     deliveries: Arc<GatewayDeliveries>,
-    /// Whether the peer is a repairing node, whose reads have lower priority than those of clients.
+    /// Whether the peer is another node that reads for repair. Such reads have lower priority than
+    /// client reads.
     is_background_peer: bool,
 }
 
@@ -106,8 +113,8 @@ impl PeerSession {
         reservation: SlotReservation,
         is_background_peer: bool,
     ) -> Self {
-        // The channel is unbounded, but cannot grow without limit: each entry belongs to a staging
-        // slot, a fetch, a listing or a shard being verified, and their numbers are all limited.
+        // The channel is unbounded, but cannot grow without limit. Each entry belongs to a staging
+        // slot, a fetch, a list request or a shard being verified, and each of those has a limit.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
             deliveries: GatewayDeliveries::new(node_state.clone(), connection.clone()),
@@ -201,8 +208,8 @@ impl PeerSession {
     }
 
     fn grant_slot(&self, mut buffer: Buffer) -> Result<Grant<Unsealed>, SessionError> {
-        // Clear the record header. Otherwise, if the peer signalled a write without making one, the
-        // slot's previous record would be stored again.
+        // Clear the record header. Otherwise a peer could signal a write without sending data, and
+        // the slot's previous record would be stored again.
         if let Some(header) = buffer.get_mut(..BLOCK_TABLE_OFFSET) {
             header.fill(0);
         }
@@ -212,9 +219,10 @@ impl PeerSession {
         Ok(result.map_err(|rejection| rejection.error)?)
     }
 
-    /// Handles a shard record that the peer has written into a staging slot. `immediate`, the
-    /// immediate value of the RDMA WRITE, is the slot's index. Revokes the peer's write access,
-    /// verifies the record and passes it to the disk.
+    /// Handles a shard record that the peer has written into a staging slot. Revokes the peer's
+    /// write access, verifies the record and passes it to the disk.
+    ///
+    /// The peer sends the slot's index as the immediate value of its RDMA WRITE.
     async fn on_record(&mut self, immediate: u32, written_bytes: u32) -> Result<(), SessionError> {
         let slot_index = u16::try_from(immediate)
             .map_err(|_| SessionError::Protocol("the staging slot number is out of range"))?;

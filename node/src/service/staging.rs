@@ -12,9 +12,10 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 /// each sized for the largest shard.
 pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(SHARD_BYTES_MAX));
 
-/// The registered memory, and how many of its staging slots are unreserved. Once only a quarter of
-/// the slots remain, each new peer gets a single slot, so that peers that connect late are still
-/// served.
+/// The registered staging memory, and the number of unreserved staging slots in it.
+///
+/// Once only a quarter of the slots remain, each new peer gets a single slot. This leaves slots for
+/// peers that connect later.
 #[derive(Clone)]
 pub(super) struct StagingMemory {
     pub(super) domain: Domain,
@@ -62,9 +63,11 @@ pub(super) struct SlotReservation {
 }
 
 impl SlotReservation {
-    /// Allocates the buffers for the reserved slots. Waits for the first buffer, and takes as many
-    /// of the others as are free now. The wait is necessary because a peer cannot store anything
-    /// without a buffer, and gets no further buffers while it stays connected.
+    /// Allocates buffers for the reserved slots. Waits for the first buffer, but takes the others
+    /// only if they are free now.
+    ///
+    /// A peer gets no further buffers while it stays connected. Without the wait, it could end up
+    /// with none, and could never store a shard.
     pub(super) async fn lease_buffers(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut buffers = Vec::with_capacity(self.slot_count);
         if self.slot_count > 0 {

@@ -1,5 +1,5 @@
-//! Async wrappers around `DiskStore`. Some submit jobs to its storage threads, and `run_blocking`
-//! gives blocking access to its shard index and directory.
+//! Async wrappers for `DiskStore`. Most of them submit a job to a storage thread and await the
+//! result. `run_blocking` is for calls that access the shard index or directory directly.
 //!
 //! Invariant: if a storage thread exits without responding to a job, that job was not executed.
 
@@ -38,7 +38,7 @@ impl<M: RecordMemory> DiskStore<M> {
         Err(ShardError::Overloaded)
     }
 
-    /// Calls [`Self::store`] and waits until the record is durable.
+    /// Calls [`Self::store_record`] and waits until the record is durable.
     pub async fn store_async(&self, record: VerifiedRecord<M>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         // A send error means that the caller has gone away.

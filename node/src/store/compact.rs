@@ -1,20 +1,22 @@
 //! The compactor thread: empties segments with little live data, so that they can be reused.
 //!
-//! The `space` module selects the segments to empty (*victims*). It does so only if fewer segments
-//! will be in use afterwards, so compaction terminates. A victim's live records are read, verified
-//! and appended to the log again (see `moves`). A tombstone in the victim is appended again only if
-//! the record that it deletes is still on the disk. I/O is rate-limited unless the disk is nearly
-//! full.
+//! The `space` module selects the segments to empty (*victims*). It selects them only if fewer
+//! segments will be in use afterwards, so compaction terminates.
+//!
+//! The compactor reads and verifies a victim's live records. The appender thread then appends them
+//! to the log again (see `moves`). A victim's tombstone is appended again only if the record that
+//! it deletes is still on the disk. I/O is rate-limited unless the disk is nearly full.
 //!
 //! Each use of a segment file is a *generation*, and has its own `generation_id`.
 //!
-//! While the shard index is being rebuilt, the live records cannot be identified, so the thread
+//! While the shard index is being rebuilt, the compactor cannot tell which records are live. It
 //! scans segments into the index instead (see `backfill`).
 //!
-//! Invariant: if a segment could not be emptied, its compaction is not retried until it has fewer
-//! live records, or until half of the disk's segments have been reused. In the second case, about
-//! half of the segment's tombstones are obsolete, because the records that they delete have been
-//! overwritten.
+//! Invariant: a segment that could not be emptied is retried only when one of these holds:
+//!
+//! - It has fewer live records than before.
+//! - Half of the disk's segments have been reused. About half of its tombstones are then obsolete,
+//!   because the records that they delete have been overwritten.
 
 mod backfill;
 
@@ -46,21 +48,23 @@ pub(super) struct Compactor<D: Disk, M> {
     /// Compaction attempts that did not empty their segment, keyed by the segment's
     /// `generation_id`.
     incomplete_attempts: HashMap<u64, IncompleteAttempt>,
-    /// Tombstones for the old copies of moved records, which could not be written because of an
-    /// error. Without them, deleting a new copy and then rebuilding the index would resurrect the
-    /// old one. Tombstones stored in the segment being compacted are not included, since the next
-    /// scan of that segment finds them again.
+    /// Tombstones for the old copies of moved records. An error kept them from being written.
+    /// Without them, deleting a new copy and then rebuilding the index would resurrect the old one.
+    ///
+    /// This excludes the tombstones that are stored in a victim, because the next scan of that
+    /// victim finds them again.
     pending_tombstones: Vec<Tombstone>,
-    /// When segments without live data started to wait for the index checkpoint that frees them.
+    /// An emptied segment can be freed only after an index checkpoint. This is when emptied
+    /// segments started to wait for one.
     checkpoint_wait_started_at: Option<Instant>,
 }
 
 struct IncompleteAttempt {
     /// Number of live records that remained.
     live_record_count: u64,
-    /// Each newly started segment generation gets the next value of a counter, its `order`.
-    /// Compaction is retried once that counter exceeds this value, even if `live_record_count` has not
-    /// decreased.
+    /// Compaction is retried once the disk's `next_order` exceeds this value, even if
+    /// `live_record_count` has not decreased. `next_order` increases whenever a segment is created
+    /// or reused.
     retry_after_order: u64,
 }
 
@@ -112,9 +116,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    /// Asks the appender for a checkpoint once segments without live data have waited
-    /// `TRUNCATE_DELAY` for one. An idle disk would otherwise never return their space to the file
-    /// system.
+    /// Asks the appender for a checkpoint if emptied segments have waited `TRUNCATE_DELAY` for one.
+    /// Otherwise an idle disk would never return their space to the file system.
     fn request_overdue_checkpoint(&mut self) {
         if !self.shared.space.lock().awaits_checkpoint() {
             self.checkpoint_wait_started_at = None;
@@ -125,8 +128,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             .get_or_insert_with(Instant::now);
         if waiting_since.elapsed() >= TRUNCATE_DELAY.scaled() {
             self.checkpoint_wait_started_at = None;
-            // An empty `MoveBatch` makes the appender start a checkpoint. If the queue is full, the
-            // disk is busy, and takes checkpoints anyway.
+            // An empty `MoveBatch` makes the appender start a checkpoint. Ignore a full queue,
+            // because a disk that busy takes checkpoints anyway.
             let (sender, _) = sync_channel(1);
             drop(
                 self.append_queue
@@ -211,8 +214,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Appends the records to the log again, then writes `tombstones` and the tombstones for the
-    /// records' old copies. After an error, `tombstones` holds those that were not written.
+    /// Moves `live_records` to the end of the log. Also writes `tombstones`, and a tombstone for
+    /// each moved record's old copy. After an error, `tombstones` holds those that were not
+    /// written.
     fn evacuate_segment(
         &mut self,
         header: &SegmentHeader,
@@ -252,8 +256,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Forgets which segment generations this segment's tombstones refer to, now that the
-    /// tombstones have been rewritten elsewhere. This allows the segment to be reused.
+    /// Marks the segment's tombstones as no longer needed, so that the segment can be reused. They
+    /// must already have been rewritten elsewhere.
     fn clear_tombstone_refs(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);

@@ -77,9 +77,9 @@ impl OpenError {
     /// Returns whether the error means that a known disk's data is missing or damaged, so that its
     /// shards must be rebuilt elsewhere.
     ///
-    /// Problems that an operator can fix are not losses, such as a directory that holds another
-    /// disk or belongs to another cluster. A read-only file system counts as a loss, because it
-    /// usually results from disk errors. The same rule applies to a disk that is in service.
+    /// A problem that an operator can fix is not a loss, for example a directory that holds the
+    /// wrong disk. A read-only file system counts as a loss, because it usually results from disk
+    /// errors. It also counts as one for a disk that is already in service.
     pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,

@@ -1,10 +1,11 @@
 //! Fuzz targets for the decoders of on-disk data, and of the shard records that peers write into
 //! this node's memory. The unit tests run them on the inputs in `fuzz/corpus`.
 //!
-//! Each function accepts any input, panics if an invariant is violated, and returns whether the
-//! input decoded. Where a checksum would reject nearly all inputs, each input is also tried with
-//! corrected checksums. That case matters because a bug in tenfour, unlike random corruption, can
-//! write bad data with a valid checksum.
+//! Each function accepts any input, and panics if an invariant is violated. It returns whether the
+//! input could be decoded.
+//!
+//! A checksum would reject nearly all inputs, so each input is also tried with corrected checksums.
+//! That case is realistic: a bug in tenfour can write bad data with a valid checksum.
 
 use super::index::{CheckpointMarker, IndexRow, SegmentSummary};
 use super::record::{
@@ -21,8 +22,8 @@ use tenfour_types::record::{
     BLOCK_TABLE_OFFSET, STAMP_BYTES, ShardHeader, payload_offset_bytes, shard_digest,
 };
 
-/// The generation id of the segment that `scan` builds. Each record starts with a *stamp*, which
-/// holds such an id, and the scanner accepts only records whose id matches their segment's.
+/// The generation id of the segment that `scan` builds. A segment file gets a new id each time it
+/// is reused. The scanner accepts a record only if the record's prefix (its *stamp*) holds this id.
 const SEGMENT_GENERATION_ID: u64 = 0x1122_3344_5566_7788;
 /// Input bytes per block of a scanned segment. The rest of each block is zero, so that a short
 /// input covers many blocks.
@@ -268,16 +269,16 @@ fn with_valid_block_crcs(bytes: &[u8], block_offsets: &[usize]) -> Vec<u8> {
     corrected_bytes
 }
 
-/// What `with_valid_checksums` recomputes a record's digest from: its existing table of block
-/// checksums, or its payload.
+/// The data from which `with_valid_checksums` recomputes a record's digest.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DigestSource {
     ChecksumTable,
     Payload,
 }
 
-/// Returns a copy of a record with valid checksums for its stamp, header and tombstones, and a
-/// valid digest. With [`DigestSource::Payload`], also recomputes its table of block checksums.
+/// Returns a copy of a record with its checksums corrected: those of the stamp, the header and any
+/// tombstones, and the shard digest. With [`DigestSource::Payload`], also recomputes the table of
+/// block checksums.
 fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
     let mut record = with_valid_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {

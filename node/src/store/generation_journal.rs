@@ -1,7 +1,12 @@
-//! A journal of the most recently started segment generations. Segment files are recycled, and each
-//! use of a file is a *generation*, with a sequence number called its *order*. The journal tells
-//! startup which segments started a generation after the shard index's last checkpoint. Startup
-//! reads only those segments' headers, and takes the other headers from the checkpoint.
+//! A journal of recently created or recycled segments, which saves startup from reading every
+//! segment's header.
+//!
+//! Segment files are recycled, and each use of a file is a *generation*. A disk numbers its
+//! generations consecutively. That number is the generation's *order*.
+//!
+//! The shard index's last checkpoint holds the segment headers as of that time. The journal tells
+//! startup which segments have started a new generation since. Startup reads only their headers
+//! from the segment files.
 //!
 //! File layout, by byte offset:
 //!
@@ -11,10 +16,11 @@
 //!
 //! Each generation is recorded here durably before its segment header is written.
 //!
-//! Invariant: while the journal file exists, every new generation is recorded in it, and a
-//! recreated file starts with the newest generation. So the journal lists all generations started
-//! since a checkpoint, provided that it contains the checkpoint's last generation and the orders
-//! after it are consecutive.
+//! Invariant: while the journal file exists, every new generation is recorded in it. A recreated
+//! file starts with the newest generation.
+//!
+//! The journal is therefore complete since a checkpoint if it contains the checkpoint's last
+//! generation, and no order after that is missing.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -38,8 +44,9 @@ pub(super) struct GenerationJournal<F> {
 
 impl<F> GenerationJournal<F> {
     /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another disk.
-    /// `disk_generation` is the random id in the disk's superblock, and is unrelated to segment
-    /// generations.
+    ///
+    /// Despite its name, `disk_generation` is unrelated to segment generations. It is the random id
+    /// in the disk's superblock.
     pub(super) fn read<D: Disk<File = F>>(
         disk: &D,
         disk_generation: u64,
@@ -116,10 +123,11 @@ impl<F> GenerationJournal<F> {
         engine.flush(&self.file)
     }
 
-    /// Returns the numbers of the segments that may have changed since a checkpoint. `next_order` is the
-    /// order of the first generation that the checkpoint does not know. The result also includes
-    /// the segment of the last generation that it does know (`order - 1`). Returns `None` if the
-    /// journal lacks any of these generations.
+    /// Returns the numbers of the segments that may have changed since a checkpoint. `next_order`
+    /// is the order of the first generation started after the checkpoint.
+    ///
+    /// The result covers all generations from `next_order - 1` on. Returns `None` if the journal
+    /// lacks any of them.
     pub(super) fn segments_since(&self, next_order: u64) -> Option<BTreeSet<u32>> {
         let newest_order = self
             .ring

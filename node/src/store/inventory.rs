@@ -2,8 +2,9 @@
 //! that must be rebuilt, and save small values that the scrubber keeps across restarts.
 //!
 //! Nothing here reads shard records. Calls may block on I/O to the shard index, so async callers
-//! must use `run_blocking`. Invariant: an unreadable index takes the disk out of service until the
-//! index is rebuilt.
+//! must use `run_blocking`.
+//!
+//! Invariant: an unreadable index takes the disk out of service until the index is rebuilt.
 
 use super::DiskStore;
 use super::record::ShardKey;
@@ -13,8 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_types::shard_service::ShardError;
 
-/// Lets [`DiskStore`] use the state that the disk's threads share, without itself being generic
-/// over the disk type.
+/// Type-erased access to `SharedDiskState`, so that [`DiskStore`] need not be generic over the disk
+/// type.
 pub(super) trait ShardInventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
     fn mark_missing(&self, key: ShardKey);
@@ -86,8 +87,8 @@ impl<M> DiskStore<M> {
         self.view.mark_unreferenced(key);
     }
 
-    /// Returns the value last passed to [`Self::save_value`]. After a power loss this may be an
-    /// older value, and after the index was lost it is `None`.
+    /// Returns the value last passed to [`Self::save_value`]. A power loss may bring back an older
+    /// value. Returns `None` if the index has been lost since.
     pub fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.view.load_value(name)
     }

@@ -1,7 +1,12 @@
-//! A disk's maintenance thread: zeroes segment space before the appender writes to it, creates and
-//! recycles segments, and writes checkpoints of the shard index. When idle, it checks that the
-//! disk's directory still exists. Each use of a segment file is a *generation*, with a sequence
-//! number called its *order*.
+//! A disk's maintenance thread. It does the following:
+//!
+//! - Creates and recycles the segment files of the disk's log.
+//! - Zeroes segment space before the appender thread writes to it.
+//! - Writes checkpoints of the shard index.
+//! - When idle, checks that the disk's directory still exists.
+//!
+//! Each use of a segment file is a *generation*. A disk numbers its generations consecutively, and
+//! that number is the generation's *order*.
 //!
 //! Invariants:
 //!
@@ -29,25 +34,27 @@ const ZERO_BUFFER_BYTES: usize = 256 << 10;
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
 /// Interval between directory checks. A full disk rechecks its free space at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The index is considered corrupt if writes to it keep failing for this long after it was
-/// reopened, and its database (fjall) reports no underlying cause.
+/// How long writes to a reopened index may keep failing before the index is considered corrupt.
+/// Applies only if its database (fjall) reports no cause for the failures.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct MaintenanceWorker<D: Disk> {
     pub(super) shared: Arc<SharedDiskState<D>>,
     pub(super) engine: D::IoEngine,
     zero_buffer: AlignedBuffer,
-    /// Separate file descriptors for zeroing the active and the next segment, each with its segment
-    /// number. The kernel reports a write-back error only once per descriptor. If zeroing used the
-    /// appender's descriptor, it could consume an error that the appender's flush must see.
+    /// File descriptors for zeroing the active and the next segment, each with its segment number.
+    ///
+    /// These are separate from the appender's descriptors, because the kernel reports a write-back
+    /// error only once per descriptor. Zeroing could otherwise consume an error that the appender's
+    /// flush must see.
     zeroing_files: Vec<(u32, D::File)>,
     /// Time of the last directory and free space check.
     last_check_at: Instant,
     /// When checkpoint writes started failing for a reason other than a full disk.
     index_failing_since: Option<Instant>,
     rebuild_limiter: RebuildLimiter,
-    /// `None` until the journal is opened. It is not created unless checkpoints include segment
-    /// headers, and the disk has space for it.
+    /// `None` until the journal is opened. A journal is created only if checkpoints include segment
+    /// headers and the disk has space for it.
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
     next_segment_to_check: u32,
@@ -197,9 +204,11 @@ impl<D: Disk> MaintenanceWorker<D> {
         self.shared.update_free_segment_count()
     }
 
-    /// Checks one segment's header per call, in rotation, and rewrites the header if both its
-    /// copies are bad. An index rebuild would otherwise miss the segment. The check is needed only
-    /// if checkpoints include the segment headers. Otherwise startup reads every header anyway.
+    /// Checks one segment's header per call, in rotation. Rewrites the header if both its copies
+    /// are bad, because an index rebuild would otherwise miss the segment.
+    ///
+    /// This is needed only if checkpoints include the segment headers. If they do not, startup
+    /// reads every header anyway.
     fn check_next_segment_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
@@ -293,9 +302,9 @@ impl<D: Disk> MaintenanceWorker<D> {
             return Ok(());
         };
         let (start, end) = (start_offset.into(), end_offset.into());
-        // For large records, extending the file with `fallocate` is enough. That works only at the
-        // end of the file: space within its current length may hold partial writes from a crash,
-        // and must be overwritten with zeroes.
+        // If the disk is receiving large records, extend the file with `fallocate` instead of
+        // writing zeroes. That works only at the end of the file. Space within its current length
+        // may hold partial writes from a crash, and must be overwritten.
         let has_large_records = self.shared.space.lock().has_large_records;
         let allocate_result = if has_large_records && self.shared.disk.length(file)? == start {
             // No flush is needed: the flush of the first record written here also persists the
@@ -400,9 +409,9 @@ impl<D: Disk> MaintenanceWorker<D> {
             None => self.create_segment(&header),
         });
         if result.is_err() {
-            // Skip this generation's order, since it may already be in the journal. `next_order` is
-            // not incremented before the attempt, because checkpoints taken during the attempt must
-            // report the generation as not yet started.
+            // Skip this order, because the journal may already contain it. `next_order` cannot
+            // simply be incremented before the attempt: a checkpoint taken meanwhile must show the
+            // generation as not yet started.
             shared.space.lock().next_order += 1;
         }
         match result {
@@ -422,8 +431,10 @@ impl<D: Disk> MaintenanceWorker<D> {
         Ok(())
     }
 
-    /// Opens the generation journal if checkpoints rely on it, or if it already exists and so must
-    /// be kept up to date. Having no space for it is not an error: the next startup then reads all
+    /// Opens the generation journal if checkpoints rely on it. Also opens a journal that already
+    /// exists, because it must be kept up to date.
+    ///
+    /// It is not an error if the disk has no space for the journal. The next startup then reads all
     /// segment headers.
     fn open_journal(&mut self) -> io::Result<()> {
         if self.journal.is_some() {
@@ -573,17 +584,20 @@ impl<D: Disk> MaintenanceWorker<D> {
     }
 }
 
-/// Returns whether an index that still fails after being reopened may yet recover. fjall hides the
-/// errors of its background threads. A failure that names no cause may therefore be only a
-/// temporary lack of file descriptors.
+/// Returns whether an index that still fails after being reopened may yet recover.
+///
+/// fjall hides the errors of its background threads. An error without a cause may therefore be just
+/// a temporary lack of file descriptors.
 fn is_index_error_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
     is_out_of_descriptors(error) || (is_unexplained && failure_duration < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// Returns a task that zeroes the next range of the segment, if fewer than `ahead_bytes` bytes are
-/// zeroed beyond its last record. If little zeroed space is left, the range is kept small, since
-/// the appender may be waiting for it.
+/// Returns a task that zeroes the next range of the segment. Returns `None` if `ahead_bytes` are
+/// already zeroed beyond its last record.
+///
+/// If little zeroed space is left, the range is kept small, because the appender may be waiting for
+/// it.
 fn next_zeroing_task<F>(
     write_head: &Option<WriteHead<F>>,
     ahead_bytes: u32,

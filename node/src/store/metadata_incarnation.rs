@@ -1,6 +1,9 @@
-//! The *metadata incarnation*: a file on each disk that records the state of the metadata service
-//! as the node last saw it. It holds the service's state mark (a random id that changes when the
-//! service is restored or reinitialised), and each metadata group's applied log index.
+//! The *metadata incarnation* is a file on each disk. It records the state of the metadata service
+//! as the node last saw it:
+//!
+//! - The service's state mark. This is a random id that changes when the service is restored or
+//!   reinitialised.
+//! - The applied Raft log index of each metadata group.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -8,9 +11,9 @@
 //!         then crc64 of everything before it, zeros up to 4096
 //! ```
 //!
-//! The node deletes no shards if the service's mark differs from this file's, or if an applied
-//! index has gone backwards. A service that lost its state or was rolled back may report live
-//! shards as unreferenced.
+//! A metadata service that lost its state or was rolled back may report live shards as
+//! unreferenced. The node therefore deletes no shards if the state mark has changed, or if an
+//! applied index has gone backwards.
 //!
 //! Invariant: the file is replaced atomically, by a rename.
 

@@ -1,11 +1,15 @@
-//! A disk's shard store: a log of segments with a rebuildable index. A *copy* is a shard as stored
-//! on one disk, in one log record.
+//! A disk's shard store. It consists of a log of segment files, and an index that can be rebuilt
+//! from the log. A *copy* is a shard as stored on one disk, in one log record.
 //!
-//! Each disk has five threads: `appender` (group commit), two `reader` threads (so that large reads
-//! do not delay small ones), `maintenance` (zeroes segments before they are used, and writes
-//! checkpoints) and `compact` (space reclamation). [`DiskStore`] is the handle that submits jobs to
-//! these threads without waiting. The store knows nothing about connections. For the formats, see
-//! `docs/ON_DISK.md`.
+//! Each disk has five threads:
+//!
+//! - `appender` writes records in group commits.
+//! - Two `reader` threads serve reads, so that large reads do not delay small ones.
+//! - `maintenance` zeroes segments before they are used, and writes index checkpoints.
+//! - `compact` reclaims space.
+//!
+//! [`DiskStore`] submits jobs to these threads without waiting. The store knows nothing about
+//! connections. The formats are described in `docs/ON_DISK.md`.
 //!
 //! Invariant: a shard write reports success by returning a [`Durable`]. Only a completed group
 //! commit can create that value.
@@ -77,8 +81,9 @@ use view::ErasedDiskState;
 
 /// Capacity of each of a disk's job queues (appender and readers), per priority.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Maximum segment size. A restart skips `RESTART_SEQUENCE_SKIP` record sequence numbers, so a
-/// segment must hold fewer records than that.
+/// Maximum segment size. A restart advances the record sequence number by `RESTART_SEQUENCE_SKIP`,
+/// to get past any number used in the last segment. A segment must therefore hold fewer records
+/// than that.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A disk's identity and size limits.
@@ -96,9 +101,10 @@ pub struct DiskSettings {
 /// Options for reading a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// If set, the store does not verify the blocks. The caller must check them against the
-    /// returned checksum table, and on a mismatch call [`DiskStore::verify`], which marks the copy
-    /// as damaged. The store still verifies a copy that is already known to be damaged.
+    /// If set, the caller must verify the blocks against the returned checksum table. On a mismatch
+    /// it must call [`DiskStore::verify`], which marks the copy as damaged.
+    ///
+    /// This option is ignored for a copy that is already known to be damaged.
     pub skip_verification: bool,
     /// Gives this read a lower priority than client reads, without starving it.
     pub is_background: bool,
@@ -111,8 +117,8 @@ pub struct DiskStore<M> {
     view: Arc<dyn ErasedDiskState>,
     threads: Mutex<StorageThreads>,
     settings: DiskSettings,
-    /// Read-locked to keep shard copies from being deleted. Write-locked while copies are
-    /// tombstoned.
+    /// Orders repair against garbage collection. Repair holds a read lock to keep copies from being
+    /// deleted. Garbage collection holds the write lock while it tombstones copies.
     tombstone_lock: RwLock<()>,
     /// Cached contents of the disk's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
@@ -441,7 +447,6 @@ impl<M> DiskStore<M> {
         self.view.health().reason()
     }
 
-    /// Returns the disk's I/O mode.
     pub fn io_mode(&self) -> IoMode {
         self.view.io_mode()
     }
@@ -455,15 +460,17 @@ impl<M> DiskStore<M> {
     /// Prevents all copies on this disk from being tombstoned while the guard is held. Repair holds
     /// the guard while it confirms that a copy exists.
     ///
-    /// Garbage collection first waits for these guards in `lock_for_tombstoning`, and then fetches
-    /// the cluster map again. So its map is at least as new as the map that repair used.
+    /// Garbage collection waits for these guards in `lock_for_tombstoning`, and only then fetches
+    /// the cluster map again. Its map is therefore at least as new as the one that repair used.
     pub async fn block_tombstoning(&self) -> RwLockReadGuard<'_, ()> {
         self.tombstone_lock.read().await
     }
 
-    /// Acquires the exclusive tombstoning lock, after all guards from `block_tombstoning` are dropped. The caller
-    /// must take the lock before it last asks the metadata service whether the shards are
-    /// referenced. It must hold the lock until the tombstones are written.
+    /// Acquires the exclusive tombstoning lock. Waits until all guards from `block_tombstoning` are
+    /// dropped.
+    ///
+    /// The caller must take the lock before its final check with the metadata service that the
+    /// shards are unreferenced. It must hold the lock until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.tombstone_lock.write().await
     }
@@ -505,8 +512,8 @@ impl<M> DiskStore<M> {
         self.view.list_copies(cursor, limit.max(1))
     }
 
-    /// Returns the bytes that tombstoned copies still occupy in closed segments. Updated every half
-    /// second, and after a segment is compacted.
+    /// Returns the bytes that tombstoned copies still occupy in segments that are no longer being
+    /// written. Updated every half second, and after a segment is compacted.
     pub fn dead_bytes(&self) -> u64 {
         self.view.dead_bytes()
     }

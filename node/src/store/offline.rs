@@ -1,7 +1,7 @@
 //! Read-only access to a disk's shards while its node is not running.
 //!
-//! Opening works as it does in a node: it locks the disk, replays the log, and rebuilds the index
-//! if it is lost. No records can be appended.
+//! Opening works as it does in a running node. It locks the disk, replays the log, and rebuilds the
+//! shard index if necessary. No records can be appended.
 //!
 //! Invariant: returned data always belongs to the requested shard key. Each read verifies the
 //! record's header, the shard's digest and every block's CRC.

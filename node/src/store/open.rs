@@ -1,12 +1,15 @@
-//! Disk recovery: finds the segments, their contents and the end of the log.
+//! Recovers a disk's state at startup. Finds the segment files of its log, their contents and the
+//! end of the log.
 //!
 //! Recovery reads the superblock and the shard index's last checkpoint. Segment headers that are
 //! not in the checkpoint are read from the segments. Recovery then replays the records written
 //! since the checkpoint. It is safe to crash at any point during recovery.
 //!
-//! Invariant: a segment that may hold a record is never removed or overwritten. A segment's header
-//! is stored twice. If both are damaged or unreadable, the segment is quarantined under another
-//! name. If too many headers are unreadable, the disk is considered failed instead.
+//! Invariant: a segment that may hold a record is never removed or overwritten.
+//!
+//! A segment's header is stored twice. If both copies are damaged or unreadable, the segment is
+//! quarantined, which means that its file is renamed and ignored. If too many headers are
+//! unreadable, the disk is considered failed instead.
 //!
 //! Invariant: records are made durable before they are replayed. After a crash or a failed flush, a
 //! record may be readable from the page cache and still be lost in a power failure.
@@ -35,8 +38,8 @@ const RESTART_SEQUENCE_SKIP: u64 = 1 << 20;
 pub(super) struct RecoveredState<D: Disk> {
     pub(super) index: Index,
     pub(super) space: SpaceAccounting<D::File>,
-    /// Offsets of unacknowledged or corrupt records in the active segment. They must be erased
-    /// before anything is appended.
+    /// Offsets of the unacknowledged or corrupt records in the log's last segment. They must be
+    /// erased before anything is appended.
     pub(super) torn_record_offsets: Vec<u32>,
 }
 
@@ -46,8 +49,8 @@ const HEADER_BATCH_SIZE: usize = 32;
 /// a block.
 const HEADER_RETRIES: u32 = 2;
 const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// With more unreadable segment headers than this, the disk is considered failed. The value matches
-/// `UNREADABLE_COPIES_MAX` in `reader/unreadable.rs`.
+/// If more segment headers than this are unreadable, the disk is considered failed. The value
+/// matches `UNREADABLE_COPIES_MAX` in `reader/unreadable.rs`.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
 /// Recovers an opened disk. If more than `foreground_segments_max` segments need replay, skips the
@@ -76,8 +79,8 @@ pub(super) fn recover<D: Disk>(
             .map(|log_end| (replay, log_end))
     };
     let (replay, log_end) = match run_replay(index) {
-        // fjall, which stores the index, detects corruption only when it reads the data. So replay
-        // can fail on an index that opened cleanly.
+        // Replay can fail on an index that opened cleanly, because its database (fjall) detects
+        // corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
             tracing::warn!(directory = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
             run_replay(Index::create(&index_dir, superblock.generation)?)?
@@ -98,8 +101,8 @@ pub(super) fn recover<D: Disk>(
     {
         let file = Arc::new(disk.open(&segment_file_name(segment_number))?);
         state.cache_file(segment_number, Arc::clone(&file));
-        // Do not assume that the space past the log's end is zeroed. The appender zeroes space
-        // ahead of its writes, but may have crashed before it flushed those zeroes.
+        // Do not assume that the space past the log's end is zeroed. Space is zeroed ahead of the
+        // writes, but the node may have crashed before those zeroes were flushed.
         state.active_head = Some(WriteHead {
             segment_number,
             file,
@@ -116,8 +119,8 @@ pub(super) fn recover<D: Disk>(
     })
 }
 
-/// `(headers that were read, I/O errors of the other headers)`, each with its segment number. A
-/// header is `None` if both of its stored copies are invalid.
+/// The headers that were read, and the I/O errors for the rest. Each entry starts with its segment
+/// number. A header is `None` if both of its stored copies are invalid.
 type HeaderReadResults = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
 
 fn load_segments<D: Disk>(
@@ -151,7 +154,8 @@ fn load_segments<D: Disk>(
             .as_ref()
             .is_ok_and(|(_, unreadable_segments)| unreadable_segments.is_empty())
     {
-        // A few recent headers cannot show whether the whole disk is failing, so read all of them.
+        // Only a few recent headers were read, which is too few to tell whether the whole disk is
+        // failing. Read all of them.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
         headers_from_checkpoint.clear();
         header_read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
@@ -243,8 +247,8 @@ fn checkpointed_headers<D: Disk>(
     Ok(headers.filter(is_trusted).collect())
 }
 
-/// Reads the given segments' headers. Returns an error if all of them, or more than
-/// `UNREADABLE_SEGMENTS_MAX`, are unreadable: the disk is then probably failing.
+/// Reads the given segments' headers. Returns an error if the disk is probably failing: either all
+/// headers are unreadable, or more than `UNREADABLE_SEGMENTS_MAX` are.
 fn read_headers<D: Disk>(
     disk: &D,
     engine: &mut D::IoEngine,

@@ -1,9 +1,9 @@
 //! A bounded job queue for a storage thread, with many producers and one consumer that takes jobs
 //! in batches.
 //!
-//! Foreground jobs have priority over background jobs (repair and scrub), but every batch includes
-//! a few background jobs. The larger the background backlog, the more are included. So an urgent
-//! background task can get more disk time by submitting more jobs at once.
+//! Foreground jobs have priority over background jobs (repair and scrub). Every batch still
+//! includes a few background jobs, and more of them if more are waiting. An urgent background task
+//! can therefore get more disk time by submitting more jobs at once.
 //!
 //! A queue may have a *sibling*: another thread's queue for the same disk. Background jobs also
 //! yield to the sibling's foreground jobs.
@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of background jobs per batch, which bounds the delay for the next foreground job.
 const BACKGROUND_BATCH_MAX: usize = 8;
-/// Under foreground load, a batch takes `1 / BACKGROUND_SHARE_DIVISOR` of the waiting background jobs,
-/// rounded up.
+/// While the queue is busy with foreground jobs, a batch takes `1 / BACKGROUND_SHARE_DIVISOR` of
+/// the waiting background jobs, rounded up.
 const BACKGROUND_SHARE_DIVISOR: usize = 8;
 /// A queue is *busy* for this long after a foreground job, since more tend to follow. A busy queue
 /// takes fewer background jobs per batch.

@@ -1,8 +1,8 @@
 //! Replaces a disk's damaged shard index with an empty one while the disk stays in service.
 //!
-//! The *gap* is the range of the log that the new index does not cover. Appends are paused during
-//! the swap, so that the gap has an exact end. A crash leaves either an index with no checkpoint,
-//! or a checkpoint that records the gap.
+//! The *gap* is the range of the disk's log that the new index does not cover yet. Appends are
+//! paused while the index is replaced, so that the gap has an exact end. A crash leaves either an
+//! index with no checkpoint, or a checkpoint that records the gap.
 //!
 //! Invariant: while the new index is incomplete, a missing row is never taken to mean that the
 //! shard is absent.
@@ -35,8 +35,8 @@ impl RebuildLimiter {
         self.retry_at.is_none_or(|retry_at| now >= retry_at)
     }
 
-    /// Tries to start a rebuild. Returns `Ok` also after a failure that can be retried. An error
-    /// means that the disk must be taken out of service.
+    /// Tries to start a rebuild. A failure that can be retried also returns `Ok`. An error means
+    /// that the disk must be taken out of service.
     pub(super) fn try_start_rebuild<D: Disk>(
         &mut self,
         shared: &SharedDiskState<D>,
@@ -122,8 +122,7 @@ impl<M> DiskStore<M> {
         self.view.is_accepting_requests()
     }
 
-    /// Returns whether the disk is fully functional: it has not been taken out of service, and is
-    /// not rebuilding its index.
+    /// Returns false if the disk has been taken out of service, or is rebuilding its index.
     pub fn is_in_service(&self) -> bool {
         !self.is_poisoned() && self.rebuild_progress().is_none()
     }

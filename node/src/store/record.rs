@@ -1,5 +1,8 @@
-//! The records in a segment: shard records (`tenfour_types::record`), which are verified before
-//! they are written, and tombstones.
+//! The two kinds of record in a segment file: shard records and tombstones. The format of shard
+//! records is defined in `tenfour_types::record`. They are verified before they are written.
+//!
+//! Every record starts with a *stamp*, which holds the segment's generation id and the record's
+//! sequence number. A segment file gets a new generation id each time it is recycled.
 //!
 //! ```text
 //! a tombstone record, 4096 bytes
@@ -9,11 +12,12 @@
 //!    128  entries of 56 bytes: stripe [16] | index u8 | zero [7] | digest [16] | copy's segment generation u64 | copy's sequence u64
 //! ```
 //!
-//! A tombstone identifies the deleted copy by segment generation and sequence number. The tombstone
-//! therefore cannot delete a later copy of the same shard, and can be dropped once that segment has
-//! been recycled.
+//! A *copy* is one record of a shard. A tombstone identifies the copy that it deletes by generation
+//! id and sequence number. It therefore cannot delete a later copy of the same shard. It can be
+//! dropped once the copy's segment has been recycled.
 //!
-//! Invariant: a [`VerifiedRecord`] holds a record whose header, table and payload are consistent.
+//! Invariant: in a [`VerifiedRecord`], the header, the checksum table and the payload are
+//! consistent with each other.
 
 use super::fields::FieldReader;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
@@ -114,8 +118,8 @@ impl From<&ShardKey> for CopyKey {
     }
 }
 
-/// A verified record in memory, with zeroed padding. Before it is written it needs a stamp: a
-/// prefix that holds the segment's generation id and the record's sequence number.
+/// A verified shard record in memory, with zeroed padding. It still needs a stamp before it is
+/// written.
 pub struct VerifiedRecord<M> {
     memory: M,
     header: ShardHeader,
@@ -136,9 +140,10 @@ impl<M: RecordMemory> VerifiedRecord<M> {
     }
 
     /// Builds a record around a payload that is already in `memory`, after the space for the
-    /// header. This function does not check the payload: the caller must have verified it against
-    /// `block_checksums`. The header's digest must also derive from `block_checksums`. Returns `None` if the
-    /// lengths are inconsistent.
+    /// header. Returns `None` if the lengths are inconsistent.
+    ///
+    /// The caller must have verified the payload against `block_checksums`, and derived the
+    /// header's digest from them. This function checks neither.
     pub(crate) fn from_verified_payload(
         mut memory: M,
         header: ShardHeader,

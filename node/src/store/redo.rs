@@ -1,6 +1,7 @@
-//! Applies log records to the shard index. A shard may be written more than once, and each of its
-//! records is a *copy*. A later copy supersedes an earlier one. A tombstone removes only the copy
-//! that it identifies.
+//! Applies records from a disk's log to its shard index.
+//!
+//! A shard may be written more than once, and each of its records is a *copy*. A later copy
+//! supersedes an earlier one. A tombstone removes only the copy that it identifies.
 //!
 //! Records are applied in write order. Invariant: reapplying a record is harmless as long as all
 //! later records are reapplied too. Replay may therefore start anywhere before the first unindexed
@@ -20,11 +21,12 @@ pub(super) struct RedoChanges {
     pub(super) added_row: Option<(ShardKey, IndexRow)>,
     /// The older copy that the record supersedes.
     replaced_row: Option<IndexRow>,
-    /// The index row of this record's copy or of a later one, if the index already has such a row.
+    /// The shard's existing index row, if it points to this record or a later copy.
     pub(super) already_indexed_row: Option<(ShardKey, IndexRow)>,
     /// The copies that the record's tombstones delete.
     tombstoned_rows: BTreeMap<ShardKey, IndexRow>,
-    /// The generation ids of the segments that hold the copies named by the record's tombstones.
+    /// For each tombstone in the record, the generation id of the segment that holds the deleted
+    /// copy.
     tombstoned_generations: Vec<u64>,
 }
 

@@ -1,8 +1,8 @@
 //! Returns the space of free segments to the file system, by truncating them to their headers.
 //!
-//! A truncated file keeps its header, and so its generation id (the id of the current use of the
-//! file). Recovery therefore sees an empty segment, and tombstones that refer to that id are still
-//! kept.
+//! A truncated file keeps its header, and with it the generation id that identifies the current use
+//! of the file. Recovery therefore sees an empty segment. Tombstones that refer to that id are
+//! still kept.
 //!
 //! Invariant: only recyclable segments are truncated, so a crash before or after the truncation
 //! loses nothing that is needed.
@@ -17,10 +17,11 @@ use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
 /// How long a segment stays free before it is truncated. The delay lets a steady write load reuse
-/// the segment. It also gives time to any read that looked up a record just before the record was
-/// deleted or moved.
+/// the segment. It also lets reads finish that looked up a record just before it was deleted or
+/// moved.
 pub(super) const TRUNCATE_DELAY: Duration = Duration::from_secs(15);
-/// One free segment is left untruncated for every this many segments' worth of live data.
+/// Some free segments are left untruncated as a reserve for new writes. The reserve has one segment
+/// for every this many segments of live data, up to `RETAINED_SEGMENTS_MAX`.
 const LIVE_SEGMENTS_PER_RETAINED_SEGMENT: u64 = 16;
 const RETAINED_SEGMENTS_MAX: u64 = 4;
 /// Time limit for one pass over the free segments. The pass runs on the maintenance thread, and the

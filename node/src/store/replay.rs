@@ -1,9 +1,10 @@
 //! Log replay: adds the records written after the last checkpoint to the shard index.
 //!
 //! The log is a sequence of segments, sorted by the `order` counter in their headers. Segment files
-//! are reused, and each use is a *generation* with a new `order`. The *gap* is a part of the log
-//! that an unfinished index rebuild has not indexed yet. The *backfill* is the background scan that
-//! indexes the gap.
+//! are reused. Each use is a *generation*, and gets a new `order`.
+//!
+//! The *gap* is the part of the log that an unfinished index rebuild has not indexed yet. The
+//! *backfill* is the background scan that indexes the gap.
 
 use super::appender::BATCH_BYTES_MAX;
 use super::errors::OpenError;
@@ -29,9 +30,10 @@ pub(super) struct LogEnd {
     pub(super) offset: u32,
 }
 
-/// Reads a range, writes it back and flushes it, to make it durable. A flush alone is not enough:
-/// after a failed flush the kernel marks the pages as clean, so a later flush would succeed without
-/// writing them.
+/// Makes a range durable by reading it, writing it back and flushing it.
+///
+/// A flush alone is not enough. After a failed flush the kernel marks the pages as clean, so a
+/// later flush would succeed without writing them.
 fn rewrite_range<E: IoEngine>(
     engine: &mut E,
     file: &E::File,
@@ -53,10 +55,11 @@ fn rewrite_range<E: IoEngine>(
     Ok(engine.flush(file)?)
 }
 
-/// Returns whether the checkpoint covers a segment for which the index has no summary (its saved
-/// live record and byte counts). Such a segment may hold shards that are not counted. Empty
-/// segments are ignored, because they are left behind when the disk fills up while a segment is
-/// being created.
+/// Returns whether the checkpoint covers a segment but lacks its summary. A summary holds the
+/// segment's live record and byte counts, so the shards in such a segment would go uncounted.
+///
+/// Empty segments are ignored. They are left behind if the disk fills up while a segment is being
+/// created.
 fn has_segment_without_summary<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
@@ -80,13 +83,12 @@ fn has_segment_without_summary<D: Disk>(
 enum ReplayRange {
     /// The records from this offset on, which were written after the checkpoint.
     AfterCheckpoint(u32),
-    /// The whole segment, because it lies in the gap (the part of the log that is not indexed).
+    /// The whole segment, because it lies in the gap.
     Gap,
     /// The records from this offset on, scanned only to find the end of the log.
     FindLogEnd(u32),
 }
 
-/// The state of a log replay.
 pub(super) struct Replay<'a, D: Disk> {
     disk: &'a D,
     engine: D::IoEngine,
@@ -150,9 +152,9 @@ impl<'a, D: Disk> Replay<'a, D> {
             (segments_without_summary, headers_below_order.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
-        // On a full disk, `order` values may have been assigned to segment generations that were
-        // never created. Skip those values. If a new generation used one, the next startup would
-        // assume that the checkpoint covers it.
+        // Skip the `order` values that the checkpoint already covers. On a full disk, some of them
+        // may have been assigned to generations that were never created. If a new generation used
+        // one, the next startup would wrongly assume that the checkpoint knows its header.
         state.next_order = state.next_order.max(headers_below_order.unwrap_or(0));
         Ok(Self {
             disk,
@@ -184,9 +186,9 @@ impl<'a, D: Disk> Replay<'a, D> {
             .collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.start_position.order;
-        // Find the segment that may hold a torn write. It is the last one with records: any later
-        // segments are preallocated and empty. If all segments started since the checkpoint are
-        // empty, use the segment that was active at the checkpoint.
+        // Find the last segment that has records. Only it can hold a torn (partial) write. Any
+        // later segments are preallocated and empty. If all segments started since the checkpoint
+        // are empty, use the segment that was active at the checkpoint.
         let checkpoint_header_index = headers
             .iter()
             .position(|header| header.order == self.start_position.order)
@@ -213,9 +215,9 @@ impl<'a, D: Disk> Replay<'a, D> {
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
         headers.truncate(last_written_header_index + 1);
         // If the segment that was active at the checkpoint is lost, and nothing was written since,
-        // the log ends with the previous segment. The log must have an end: otherwise the next
-        // checkpoint would precede all segments, and the following startup would treat them as
-        // empty and overwrite them.
+        // let the log end with the previous segment. Without an end, the next checkpoint's position
+        // would precede all segments. The following startup would then treat them as empty and
+        // overwrite them.
         let fallback_end_segment = headers
             .last()
             .copied()
@@ -344,7 +346,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             if self.index.recent_row_count() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
                 let next_sequence = self.state.next_sequence;
-                // While replaying a gap, keep the checkpoint's position, since the log between the
+                // While replaying the gap, keep the old checkpoint's position. The log between the
                 // gap and that position is already indexed.
                 let position = match range {
                     ReplayRange::Gap => self.start_position,

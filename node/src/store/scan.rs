@@ -1,20 +1,23 @@
 //! Scans a segment for records, from its start or from a checkpoint position.
 //!
-//! Each record starts with a *stamp*, which names its segment generation (the current use of the
-//! segment file), offset, length and sequence number. A record is valid if:
-//! - its stamp matches the segment's generation and the record's offset,
+//! Each record starts with a *stamp*, which holds the record's offset, length and sequence number.
+//! It also holds the segment's generation id, which changes whenever the segment file is reused. A
+//! record is valid if:
+//!
+//! - its stamp matches the segment's generation id and the record's offset,
 //! - its sequence number is higher than those of the preceding records,
 //! - its header agrees with the stamp, and
 //! - its table of block checksums matches the shard's digest.
 //!
-//! In the last segment written, payloads are verified too, because the last group commit may be
-//! torn. Torn records must be erased. Otherwise a later index rebuild would accept them, since it
-//! does not verify the payloads in older segments. An unreadable record may be intact, so it is not
-//! treated as torn.
+//! In the last segment written, payloads are verified too, because a crash may have left the last
+//! group commit partly written (torn). Torn records must be erased. A later index rebuild does not
+//! verify the payloads in older segments, so it would accept them.
 //!
-//! After damage, the scan continues block by block, so bit rot in one record loses only that
-//! record. Object data cannot be mistaken for a record, because clients cannot know the segment's
-//! random generation id.
+//! An unreadable record may be intact, so it is not treated as torn.
+//!
+//! After a damaged record, the scan searches block by block for the next valid one. Bit rot in one
+//! record therefore loses only that record. Object data cannot be mistaken for a record, because
+//! clients cannot know the segment's random generation id.
 //!
 //! Invariant: the scan never panics on any input, and visits each block once.
 
@@ -206,7 +209,8 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
         )
     }
 
-    /// Returns a range of the segment through the read window, or `None` if it is unreadable.
+    /// Returns a range of the segment, or `None` if it is unreadable. Reads ahead, and keeps the
+    /// result (the window) in `read_window` for later calls.
     fn read_range(&mut self, offset: u32, length: u32) -> Option<&[u8]> {
         let is_in_window =
             offset >= self.window_start && offset + length <= self.window_start + self.window_bytes;

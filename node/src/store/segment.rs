@@ -10,8 +10,7 @@
 //! ```
 //!
 //! The generation id is random and never disclosed, so object data cannot be mistaken for a record
-//! header of this segment. `order` is a per-disk counter that sorts segment generations by
-//! creation. No record of this generation has a sequence number below `min_sequence`.
+//! of this segment.
 //!
 //! Invariant: when a segment is recycled, the two copies of its header are written and flushed in
 //! turn, so one of them is always intact.
@@ -33,12 +32,13 @@ const FILE_PREFIX: &str = "segment-";
 pub struct SegmentHeader {
     /// Random id of this generation, that is, of this use of the segment file.
     pub generation_id: u64,
-    /// Position of this generation in the disk's log. Taken from a per-disk counter that is
+    /// Sorts the generations in the disk's log. It comes from a per-disk counter that is
     /// incremented whenever a segment is created or recycled.
     pub order: u64,
     /// Lower bound for the sequence numbers of this generation's records.
     pub min_sequence: u64,
-    /// The random id in the disk's superblock, which ties the segment to that disk.
+    /// The random id in the disk's superblock, which ties the segment to that disk. Unrelated to
+    /// segment generations.
     pub disk_generation: u64,
     pub segment_bytes: u32,
     /// The number in the file name.
@@ -122,9 +122,10 @@ impl SegmentHeader {
         Ok(())
     }
 
-    /// Reads the files' headers concurrently, and returns the newer valid copy for each file. If a
-    /// file has no valid copy, its result is `Ok(None)`. If one of its reads also failed, the
-    /// result is that error instead, since the unread copy may be intact.
+    /// Reads the files' headers concurrently, and returns the newer valid copy for each file.
+    ///
+    /// If a file has no valid copy, its result is `Ok(None)`. But if one of its copies was
+    /// unreadable, the result is the read error, because that copy may be intact.
     pub(super) fn read<E: IoEngine>(
         engine: &mut E,
         files: &[E::File],

@@ -70,7 +70,7 @@ impl DiskHealth {
         self.poison_reason.get().map(String::as_str)
     }
 
-    /// Takes the disk out of service until it is reopened.
+    /// Takes the disk out of service until it is reopened. `operation` describes what failed.
     pub(super) fn poison(&self, operation: &str, reason: &dyn Display) {
         if self
             .poison_reason
@@ -127,16 +127,16 @@ impl<D: Disk> SharedDiskState<D> {
         let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
-        // A closed or incomplete index is smaller on disk than the complete index will be.
+        // While the index is closed or being rebuilt, its size on disk is less than it will need.
         let is_index_incomplete =
             index_bytes == 0 || self.index.is_broken() || self.index.is_incomplete();
         let mut state = self.space.lock();
         if !is_index_incomplete {
             state.complete_index_bytes = Some(index_bytes);
         }
-        // Reserve space for the complete index. Otherwise segments could take the space that a
-        // rebuild needs, and the disk would be stuck: no shard can be deleted until the rebuild
-        // ends.
+        // Reserve space for the complete index. Otherwise new segments could take the space that a
+        // rebuild needs. The disk would then be stuck, because no shard can be deleted until the
+        // rebuild ends.
         let last_complete_index_bytes = state.complete_index_bytes;
         let expected_index_bytes = last_complete_index_bytes
             .unwrap_or_else(|| index_bytes + state.estimate_missing_index_bytes(segment_bytes));
@@ -152,7 +152,8 @@ impl<D: Disk> SharedDiskState<D> {
         Ok(())
     }
 
-    /// Updates the number of free segments, taking free disk space into account.
+    /// Recomputes how many more segment files fit on the disk, then raises the free segment count
+    /// to match. Free segments include both recyclable ones and those that can still be created.
     pub(super) fn update_free_segment_count(&self) -> io::Result<()> {
         self.update_creatable_segment_count()?;
         self.space.lock().raise_free_segment_count(&self.space);
@@ -201,9 +202,11 @@ impl<D: Disk> SharedDiskState<D> {
         }
     }
 
-    /// Returns the shard's location on this disk. Returns `NotFound` if the index has no row for
-    /// it, or if the row's segment has since been recycled. While the index is incomplete, such a
-    /// shard may still exist, so the retryable `Overloaded` is returned instead.
+    /// Returns the shard's location on this disk.
+    ///
+    /// Returns `NotFound` if the index has no row for the shard, or if the row's segment has since
+    /// been recycled. While the index is being rebuilt, the shard may exist anyway, so the error is
+    /// the retryable `Overloaded` instead.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let index_generation = self.index.rebuild_generation();
         match self.locate_indexed(key) {
@@ -214,8 +217,8 @@ impl<D: Disk> SharedDiskState<D> {
         }
     }
 
-    /// Like `locate`, but returns `NotFound` even while the index is incomplete and the shard may
-    /// exist.
+    /// Like `locate`, but trusts the index even while it is being rebuilt. `NotFound` then does not
+    /// prove that the shard is absent.
     pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let row = self.health.timers.lookups.time(|| self.index.get(key));
         let row = row
@@ -240,8 +243,8 @@ impl<D: Disk> SharedDiskState<D> {
         }
     }
 
-    /// Returns whether the segment file still has this generation id. The id changes when the file
-    /// is recycled, so a match means that none of its records has been overwritten.
+    /// Returns true if the segment still has this `generation_id`, so that its records have not
+    /// been overwritten. The id changes when the file is recycled.
     pub(super) fn is_current_generation(&self, segment_number: u32, generation_id: u64) -> bool {
         self.space
             .lock()

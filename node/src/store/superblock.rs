@@ -1,5 +1,5 @@
-//! The superblock identifies the disk that a directory belongs to. Its file holds two copies, and
-//! is written once, when the disk is created.
+//! The superblock marks a directory as a storage disk, and records its cluster, node and disk id.
+//! The superblock file is written once, when the disk is created. It holds two copies.
 //!
 //! ```text
 //!      0  magic "tenfour!" | 8 version u16 | 10 zero [6] | 16 cluster [16] |
@@ -190,8 +190,8 @@ pub(super) fn open<D: Disk>(
     })
 }
 
-/// Returns the first valid copy. If there is none and a read failed, returns that error, since the
-/// unread copy may be intact.
+/// Returns the first valid copy of the superblock. If there is none and a copy was unreadable,
+/// returns the read error, because that copy may be intact.
 fn read_first_valid_copy<D: Disk>(
     disk: &D,
     file: &D::File,

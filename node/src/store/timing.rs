@@ -1,5 +1,5 @@
-//! Latency of disk operations, and the age of those in progress. A hung disk completes nothing, so
-//! latencies alone would not show it.
+//! Measures the latency of disk operations, and the age of those still in progress. The age reveals
+//! a hung disk, which completes nothing and so reports no latencies.
 
 use std::io;
 use std::sync::LazyLock;
@@ -66,7 +66,7 @@ pub(super) struct DiskTimers {
     pub(super) writes: OpTimer,
     pub(super) flushes: OpTimer,
     pub(super) reads: OpTimer,
-    /// Index lookups; the index is on the same disk.
+    /// Lookups in the shard index, which is stored on the same disk.
     pub(super) lookups: OpTimer,
     /// Time spent waiting for zeroed space or for a new segment.
     pub(super) space_waits: OpTimer,

@@ -1,5 +1,5 @@
-//! A disk's `topology` file: the addresses of the cluster's nodes and metadata replicas, for
-//! restoring lost metadata.
+//! A disk's `topology` file holds the addresses of the cluster's nodes and metadata replicas. They
+//! are needed to restore the metadata service if it is lost.
 //!
 //! ```text
 //!      0  magic "10-4topo" | 8 length u32 | 12 crc64 of the body u64 | 20 body: an encoded `Topology` | zeros up to a multiple of 4096
@@ -30,8 +30,8 @@ pub fn read_topology_from_dir(dir: &Path, cluster: ClusterId) -> Option<Topology
     read(&RealDisk::open_buffered(dir).ok()?)
 }
 
-/// Reads the topology. Returns `None` if the file is missing or damaged. That is not an error,
-/// because the node rewrites the file and its other disks store the same topology.
+/// Reads the topology. Returns `None` if the file is missing or damaged. That is harmless, because
+/// the node rewrites the file, and its other disks store the same topology.
 pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
     let try_read = || {
         let file = disk.open(FILE_NAME)?;

@@ -30,8 +30,8 @@ pub fn retry_while_overloaded<T>(
     }
 }
 
-/// Like `retry_while_overloaded`, but also retries until no index rebuild is running. During a rebuild,
-/// reads of deleted shards may still succeed.
+/// Like `retry_while_overloaded`, but also waits until no index rebuild is running. This matters
+/// because reads of deleted shards may still succeed during a rebuild.
 pub fn retry_until_rebuilt<T>(
     disk_store: &TestStore,
     mut operation: impl FnMut() -> Result<T, ShardError>,

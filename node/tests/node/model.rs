@@ -1,6 +1,8 @@
-//! Model test that compares a disk store with an in-memory map, under random writes, deletions,
-//! reopens, lost indexes and power cuts. Acknowledged shards must be present, unacknowledged ones
-//! must be intact or absent, and no others may appear.
+//! A model test that compares a disk store with an in-memory map. It applies random writes,
+//! deletions, reopens, index losses and power cuts.
+//!
+//! Acknowledged shards must be present. Unacknowledged shards must be intact or absent. No other
+//! shards may appear.
 
 use crate::damaged::{
     flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_overloaded,
@@ -363,7 +365,7 @@ proptest! {
             store_under_test
         };
         for number in 0..SHARD_COUNT {
-            // `fetch` verifies the bytes it returns.
+            // `fetch_and_check` verifies the bytes that it reads.
             let result = fetch_and_check(&store_under_test, number, shard_size(number));
             prop_assert!(matches!(result, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", result);
             if result.is_err() {

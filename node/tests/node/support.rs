@@ -1,5 +1,6 @@
-//! Shared test helpers for records, disks and waiting. A test shard's key and payload are derived
-//! from its number and size.
+//! Shared test helpers for shard records, disks and waiting. A record is a shard's on-disk form: a
+//! header, followed by the payload. A test shard's key and payload are derived from its number and
+//! size.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -110,8 +111,8 @@ pub fn open<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenE
     DiskStore::open(disk, settings, Arc::new(|_| {}))
 }
 
-/// Opens a disk. If more than `foreground_segments_max` segments are unindexed, they are indexed in the
-/// background while the disk serves requests.
+/// Opens a disk store. If more than `foreground_segments_max` segments are unindexed, they are
+/// indexed in the background (backfilled) while the disk serves requests.
 pub fn open_with_backfill<D: Disk>(
     disk: D,
     settings: DiskSettings,
@@ -251,8 +252,8 @@ impl DiskFixture {
         }
     }
 
-    /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts
-    /// empty, or as a copy of `index_source_dir`.
+    /// Simulates a power cut. `seed` decides which unflushed blocks survive. Afterwards the shard
+    /// index is a copy of `index_source_dir`, or empty if that is `None`.
     pub fn cut_power(&mut self, seed: u64, index_source_dir: Option<&Path>) {
         self.power_cut_count += 1;
         let index_dir = self
@@ -265,8 +266,8 @@ impl DiskFixture {
         self.disk = self.disk.after_power_cut(seed, &index_dir);
     }
 
-    /// Waits until the store has finished pre-zeroing segments, so that the next disk operation is
-    /// the I/O for a record.
+    /// Waits until the store has finished pre-zeroing segments in the background. The next disk
+    /// operation is then one that the test causes.
     pub fn wait_until_idle(&self) {
         wait_until_idle(&self.disk);
     }
@@ -280,8 +281,8 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
     wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
-/// Waits until the disk has been idle for `idle_period`. With a short period, a descheduled storage
-/// thread can be mistaken for an idle one.
+/// Waits until the disk has had no write or flush for `idle_period`. If the period is short, a
+/// descheduled storage thread can be mistaken for an idle one.
 pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
     let mut io_counts = disk.write_and_flush_counts();
     loop {

@@ -30,8 +30,10 @@ pub(super) trait Protocol: Sync {
         async {}
     }
 
-    /// Sends a message and waits for its acknowledgement. An outer error means that the connection
-    /// is broken. An inner error means that the broker responded with an error.
+    /// Sends a message and waits for its acknowledgement.
+    ///
+    /// The outer `Result` is an error if the connection is broken. The inner one is an error if the
+    /// broker responded with an error.
     fn publish(
         &self,
         connection: &mut Self::Connection,
@@ -54,7 +56,9 @@ impl<P: Protocol> ConnectionPool<P> {
         }
     }
 
-    /// Sends a message. Waiting for a free connection and sending have separate timeouts. With a
+    /// Sends a message.
+    ///
+    /// The wait for a free connection has its own timeout, separate from that of the send. With a
     /// shared timeout, a send could start just before the deadline, and time out even though the
     /// broker stored the message. The retry would then duplicate the message.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
@@ -101,9 +105,9 @@ impl<P: Protocol> ConnectionPool<P> {
     }
 }
 
-/// Runs `attempts` (one per server), and returns the first success, or the last error if all
-/// attempts fail. The attempts start at staggered times and overlap, so that a hung server does not
-/// block the others.
+/// Runs `attempts`, one per server, and returns the first success. If all attempts fail, returns
+/// the last error. Each attempt starts `STAGGER_DELAY` after the previous one, without waiting for
+/// it to finish, so that a hung server does not block the others.
 pub(super) async fn first_success<T>(
     attempts: Vec<impl Future<Output = io::Result<T>>>,
 ) -> io::Result<T> {

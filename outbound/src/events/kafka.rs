@@ -27,7 +27,7 @@ pub(super) struct KafkaProducer {
     bootstrap_brokers: Vec<String>,
     topic: String,
     /// The partition leaders and their connection pools. The lock is held while topic metadata is
-    /// fetched, so that concurrent messages share one fetch.
+    /// fetched, so that concurrent sends share one fetch.
     routes: tokio::sync::Mutex<PartitionRoutes>,
     /// Time of the most recent failed send.
     last_failure_at: Mutex<Option<Instant>>,
@@ -79,8 +79,8 @@ impl KafkaProducer {
             message,
             i64::try_from(time_since_epoch.as_millis()).unwrap_or(0),
         );
-        // Give the broker a shorter timeout than the gateway's own. The broker then times out
-        // first, and the gateway can report the broker's error code.
+        // Give the broker a shorter timeout than this client's own. The broker then times out
+        // first, and its error code can be reported.
         let request = wire::encode_produce_request(
             &self.topic,
             partition_id,

@@ -1,5 +1,5 @@
-//! Destinations (targets) of S3 event notifications: the webhooks, NATS subjects and Kafka topics
-//! in the gateway's configuration.
+//! Sends S3 event notifications to targets. A target is a webhook, NATS subject or Kafka topic in
+//! the gateway's configuration.
 //!
 //! A message counts as delivered once its target has acknowledged it.
 
@@ -123,7 +123,7 @@ impl SendError {
     }
 
     /// Whether the target rejected this event with a client error (HTTP 4xx). A retry will probably
-    /// fail too. The exception is a temporary problem that makes the target reject every event.
+    /// fail too, unless the target is temporarily rejecting all events.
     pub fn is_rejection(&self) -> bool {
         self.is_rejection
     }
@@ -195,7 +195,6 @@ impl EventTargets {
             .collect()
     }
 
-    /// Whether there is a target of this name.
     pub fn contains(&self, name: &str) -> bool {
         self.targets.contains_key(name)
     }

@@ -31,7 +31,7 @@ const DEFAULT_PORT: u16 = 4222;
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct NatsPublisher {
-    /// Server URLs, separated by commas.
+    /// Separated by commas.
     urls: String,
     subject: String,
     uses_jetstream: bool,
@@ -87,8 +87,8 @@ enum Response {
         headers: Vec<u8>,
         payload: Vec<u8>,
     },
-    /// A permissions violation. This is the only error after which the server keeps the connection
-    /// open.
+    /// A permissions violation. The server keeps the connection open after this error, unlike after
+    /// any other.
     PermissionDenied(String),
 }
 
@@ -166,9 +166,8 @@ impl NatsPublisher {
             .await?
             .map_err(io::Error::other)?;
 
-        // A discovered server inherits this server's `tls_name` for certificate verification,
-        // because NATS advertises servers by IP address, and certificates rarely contain IP
-        // addresses.
+        // NATS advertises the other servers by IP address, but certificates rarely contain IP
+        // addresses. A discovered server is therefore verified against this server's `tls_name`.
         let to_discovered_server = |address| ServerEndpoint {
             address,
             ..server.clone()
@@ -207,8 +206,7 @@ impl Protocol for NatsPublisher {
                 servers.push(discovered_server);
             }
         }
-        // All servers share the same credentials, taken from the first URL that contains
-        // credentials.
+        // Use the same credentials for all servers. Take them from the first URL that has any.
         let credentials = servers
             .iter()
             .find_map(|server| server.credentials.as_deref());
@@ -302,7 +300,7 @@ impl Connection {
         }
     }
 
-    /// Reads the next response, and replies to any server pings that precede it.
+    /// Reads the next response. Replies to any `PING` from the server that precedes it.
     async fn read_response(&mut self) -> io::Result<Response> {
         loop {
             let line = read_line(&mut self.stream).await?;

@@ -22,8 +22,10 @@ use tower_service::Service;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// A failure to connect through a proxy. This error deliberately has no `source`. A `RequestError`
-/// displays only its innermost cause, and that message must name the proxy.
+/// A failure to connect through a proxy.
+///
+/// This error deliberately has no `source`. `RequestError` displays only the innermost error in the
+/// chain, so a `source` would hide the proxy's URL.
 #[derive(Debug, thiserror::Error)]
 enum ProxyError {
     #[error("proxy {0} is not supported: its URL must start with http://")]
@@ -64,7 +66,7 @@ impl Connector {
     }
 
     /// Whether a proxied request needs a `CONNECT` tunnel. It does for HTTPS, and whenever
-    /// `pinned_addresses` is set. Other requests are sent to the proxy for forwarding, because
+    /// `pinned_addresses` is set. Other requests are handed to the proxy to forward, because
     /// proxies usually allow tunnels only to port 443.
     pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
         self.pinned_addresses.is_some() || uri.scheme_str() == Some("https")

@@ -1,9 +1,11 @@
 //! The HTTP and HTTPS client for webhooks, audit and trace export, key services and identity
 //! providers.
 //!
-//! The client honours `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Loopback, link-local and instance
-//! metadata addresses always bypass the proxy, because through a proxy they would refer to the
-//! proxy's machine. The client never follows redirects. Callers set their own request timeouts.
+//! The client honours `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Loopback, link-local and cloud
+//! instance metadata addresses always bypass the proxy, because through a proxy they would refer to
+//! the proxy's machine.
+//!
+//! The client never follows redirects. Callers set their own request timeouts.
 
 mod address;
 mod connector;
@@ -37,9 +39,10 @@ static ENV_PROXY_MATCHER: LazyLock<Arc<Matcher>> =
 pub struct HttpClientOptions<'a> {
     /// A PEM file of CA certificates to trust instead of the system's root certificates.
     pub ca_file: Option<&'a Path>,
-    /// If set, the client connects only to these addresses and does not resolve the URL's host.
-    /// With a proxy, the client requests a tunnel to the IP address. Given the host name, the proxy
-    /// could resolve it to an address that the caller has not checked.
+    /// If set, the client connects only to these addresses, and does not resolve the URL's host.
+    ///
+    /// With a proxy, the client requests a tunnel to the IP address instead of the host name.
+    /// Otherwise the proxy could resolve the name to an address that the caller has not checked.
     pub pinned_addresses: Option<Vec<SocketAddr>>,
     /// Total timeout for connecting, divided evenly among the host's addresses.
     pub connect_timeout: Option<Duration>,
@@ -103,7 +106,7 @@ where
     }
 }
 
-/// Whether this process's environment selects a proxy for a URL.
+/// Whether the proxy environment variables route requests for `uri` through a proxy.
 pub fn is_proxied(uri: &Uri) -> bool {
     connector::proxy_for(&ENV_PROXY_MATCHER, uri).is_some()
 }
@@ -118,7 +121,8 @@ fn build_proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
             .unwrap_or_default()
     };
     let no_proxy = env_value("NO_PROXY");
-    // `Matcher` applies `*` only to host names, not to IP addresses, so handle `*` here.
+    // `Matcher` applies a `NO_PROXY` entry of `*` only to host names. It must cover IP addresses
+    // too, so handle it here.
     if no_proxy
         .split(',')
         .any(|no_proxy_entry| no_proxy_entry.trim() == "*")

@@ -39,7 +39,8 @@ fn make_map(node_count: u32, rack_count: u32) -> ClusterMap {
     map
 }
 
-/// Returns the lowest node tolerance of any placement group, based on each slot's current disk.
+/// Returns the number of node losses that every placement group survives, based on each slot's
+/// current disk.
 fn min_tolerance(map: &ClusterMap) -> Option<usize> {
     let group_tolerance = |group: &tenfour_placement::PlacementGroup| {
         node_tolerance(

@@ -439,7 +439,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     for node_id in 1..20 {
         add_node(&mut map, node_id, &format!("rack{node_id}"), 14);
         groups = rebalance_and_check(&groups, &map, &format!("{} nodes", node_id + 1)).0;
-        // Simulate the completion of repair.
+        // Simulate that repair has finished, which clears each slot's list of previous disks.
         groups
             .iter_mut()
             .flat_map(|group| &mut group.slots)
@@ -698,9 +698,9 @@ fn shard_indexes(positions: &[usize]) -> Vec<ShardIndex> {
         .collect()
 }
 
-/// Chooses substitute disks for the `absent_shards` of a placement group. The disks that the group
-/// assigns to those shards are used only as a last resort. Disks in `avoided_disks` are never
-/// chosen, and their nodes count as holding one more shard.
+/// Chooses substitute disks for the `absent_shards` of a placement group. Those shards' own disks
+/// are used only as a last resort. A disk in `avoided_disks` is never chosen, and counts as one
+/// more shard on its node.
 fn substitutes_for_group(
     map: &ClusterMap,
     group_id: PlacementGroupId,
@@ -967,8 +967,9 @@ proptest! {
                     prop_assert!(map.is_usable(disk));
                     stripe_disks[index.get()] = disk;
                 }
-                // Check that no substitute could have gone to a node that has two fewer shards, or
-                // to another disk of its own node that has two fewer shards.
+                // Check that no substitute had a better choice. A better choice is a node with at
+                // least two fewer shards, or a disk with at least two fewer shards on the same
+                // node.
                 let shards_on_node = |node| stripe_disks.iter().filter(|&&disk| map.node_of(disk) == node).count();
                 let shards_on_disk = |id| stripe_disks.iter().filter(|&&disk| disk == id).count();
                 for &(_, chosen_disk) in &substitutes {

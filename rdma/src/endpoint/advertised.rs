@@ -1,12 +1,13 @@
 //! The endpoints that a process advertises to its peers. A shared-memory (`shm`) endpoint includes
-//! a host id, as in `shm@41d6a3c8b2f0917e:/run/tenfour/node.sock`. Network endpoints have none:
-//! `tcp:10.0.0.4:9201`, `verbs:10.0.0.4:9201`.
+//! a host id, as in `shm@41d6a3c8b2f0917e:/run/tenfour/node.sock`. Network endpoints, such as
+//! `tcp:10.0.0.4:9201` and `verbs:10.0.0.4:9201`, have no host id.
 //!
 //! A socket path is meaningful on one host only. The host id keeps other hosts from trying the
 //! path, where they might find an unrelated socket.
 //!
-//! The host id is only a hint, not a security measure. Peers are authenticated with the cluster key
-//! during the handshake. The service also makes its own checks before it accepts a connection.
+//! The host id is only a hint, not a security measure. Peers authenticate with the cluster's shared
+//! key during the handshake. The listening service also makes its own checks before it accepts a
+//! connection.
 
 use crate::{Endpoint, EndpointError};
 use std::fmt;
@@ -27,8 +28,8 @@ pub struct AdvertisedEndpoint {
 }
 
 impl HostId {
-    /// Returns this host's id, derived from the kernel's boot id and valid until reboot. `None` if
-    /// the kernel provides none.
+    /// Returns this host's id, which is derived from the kernel's boot id and changes at reboot.
+    /// Returns `None` if the boot id cannot be read.
     pub fn current() -> Option<Self> {
         static CURRENT_HOST_ID: OnceLock<Option<HostId>> = OnceLock::new();
         *CURRENT_HOST_ID.get_or_init(|| {

@@ -35,7 +35,8 @@ enum LookupError {
     Cancelled,
 }
 
-/// The latest lookup of a name, and its last known addresses.
+/// The most recent lookup of a name, which may still be running, and the name's last known
+/// addresses.
 struct CacheEntry {
     lookup_rx: watch::Receiver<Option<LookupResult>>,
     cached_addresses: Vec<IpAddr>,
@@ -108,8 +109,8 @@ async fn connect_to_first_reachable<T, F: Future<Output = io::Result<T>>>(
 /// which other machines cannot reach. If `name` resolves only to loopback addresses, the result
 /// depends on the name:
 ///
-/// - A name that contains `localhost` keeps its loopback addresses.
-/// - This machine's own name yields the wildcard address.
+/// - If the name contains `localhost`, the loopback addresses are returned.
+/// - If it is this machine's own name, the wildcard address is returned.
 /// - Any other name is an error. The wildcard would be unsafe here, because the operator may have
 ///   meant the listener to stay local.
 pub fn listen_addresses_for_name(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {

@@ -1,19 +1,19 @@
 //! The table of grants that this end of a connection has issued. A grant permits the peer to access
-//! a range of local memory, and is identified by a key (rkey). The peer's READs and WRITEs are
-//! checked against this table. Callers own grants through the types in the `handles` module.
-//!
-//! During an incoming WRITE, the engine (the code that executes the peer's operations) takes the
-//! buffer out of the grant's table entry, and puts it back afterwards. A buffer therefore always
-//! has exactly one holder: the table, the engine or the grant's owner. A caller that revokes the
-//! grant during the WRITE gets the memory when the engine is done. Until then, the memory is
-//! quarantined (not reused).
-//!
-//! If the RDMA device enforces access (`verbs`), an entry also has a revocation handle. Revoking
-//! the grant then invalidates the key on the device, and the memory is quarantined until the
-//! invalidation completes. The engine never takes such memory out of its entry.
+//! a range of local memory, and is identified by a key (rkey). Callers own grants through the types
+//! in the `handles` module.
 //!
 //! *Sealing* a grant means revoking it in order to read what the peer wrote. It is unrelated to
 //! encryption.
+//!
+//! On `shm` and `tcp` connections, code in this process (the *engine*) executes the peer's READs
+//! and WRITEs, and checks them against this table. During an incoming WRITE, the engine takes the
+//! buffer out of the grant's table entry, and puts it back afterwards. A buffer therefore always
+//! has exactly one holder: the table, the engine or the grant's owner. If a caller revokes the
+//! grant during the WRITE, the memory is not handed back or reused until the engine is done.
+//!
+//! On `verbs` connections, the RDMA device checks the accesses, and the engine never takes the
+//! memory out of its entry. The entry also has a revocation handle, which invalidates the key on
+//! the device when the grant is revoked. The memory is not reused until the invalidation completes.
 //!
 //! Invariants:
 //!
@@ -40,8 +40,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// The address that a peer uses for registered memory is this base plus the memory's offset in the
-/// pool. The base is nonzero, so that a zeroed address field is invalid.
+/// Base of the addresses that peers use for registered memory. An address is this base plus the
+/// memory's offset in the registered memory pool. The base is nonzero, so that a zeroed address
+/// field is invalid.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Maximum number of encrypted WRITEs per grant.
@@ -71,7 +72,7 @@ struct GrantEntry {
     /// Declared before `memory`, so that the peer's access is revoked before the memory is freed.
     revocation: Option<RevocationHandle>,
     memory: GrantedMemory,
-    /// Encrypted WRITEs that still have to be decrypted.
+    /// The peer's encrypted WRITEs to this grant. Their data is decrypted when the grant is sealed.
     encrypted_writes: Vec<EncryptedWrite>,
 }
 
@@ -84,7 +85,8 @@ impl GrantEntry {
     ///
     /// Returns `Ok` with the memory if it is available now. Returns `Err` with a receiver if the
     /// RDMA device must invalidate the key first. After the invalidation, the receiver gets the
-    /// buffer if `is_sealing` is set and the grant is writable. Otherwise the channel just closes.
+    /// buffer if `is_sealing` is set and the grant is writable. In all other cases, the channel
+    /// closes without a value.
     fn reclaim_memory(
         self,
         is_sealing: bool,
@@ -97,8 +99,8 @@ impl GrantEntry {
         };
         let (sender, receiver) = oneshot::channel();
         revocation.revoke(Box::new(move || match memory {
-            // If the caller of `seal` has stopped waiting, the send fails, and the buffer is
-            // dropped and returns to its pool.
+            // The send fails if the caller of `seal` has stopped waiting. The buffer is then
+            // dropped, which returns it to its pool.
             GrantedMemory::Writable(buffer) if is_sealing => drop(sender.send(buffer)),
             memory => drop(memory),
         }));
@@ -132,12 +134,12 @@ enum GrantedMemory {
     Readable(Frozen),
     /// An incoming WRITE is in progress, and holds the buffer.
     InUse(NextOwner),
-    /// GPU memory, which only the RDMA device can access. The entry's revocation handle holds the
-    /// memory's registration.
+    /// GPU memory, which only the RDMA device can access. The entry's revocation handle keeps that
+    /// memory registered with the RDMA device.
     OnDevice { _keepalive: Option<Keepalive> },
 }
 
-/// The recipient of the memory once the engine has finished with it.
+/// Who gets the buffer when the incoming WRITE ends.
 enum NextOwner {
     Grant,
     SealCaller(oneshot::Sender<Buffer>),
@@ -190,8 +192,9 @@ impl GrantTable {
                             is_revoked: false,
                         });
                     }
-                    // An RDMA device should never reissue a key that is in use. If it does, fail:
-                    // the device would not accept a random key instead.
+                    // An RDMA device should never reissue a key that is in use. If it does, the
+                    // grant must fail. Retrying with a random key would not work, because the
+                    // device would not accept that key.
                     MapEntry::Occupied(_) if assigned_key.is_some() => {
                         break GrantError::NoResources;
                     }
@@ -239,8 +242,8 @@ impl GrantTable {
         }
     }
 
-    /// Checks an incoming READ of `bytes` bytes at `address`, and returns the data, which cannot
-    /// change while the caller holds it.
+    /// Checks an incoming READ of `bytes` bytes at `address`, and returns the data to send. The
+    /// data cannot change while the caller holds it.
     pub(crate) fn begin_read(
         &self,
         key: u64,
@@ -258,8 +261,8 @@ impl GrantTable {
             .ok_or(OperationError::RemoteAccess)
     }
 
-    /// Records an encrypted WRITE that the peer has reported, so that the data is decrypted when
-    /// the grant is sealed. Does nothing if the grant is no longer in the table.
+    /// Records an encrypted WRITE that the peer has reported in `write_notice`, so that its data is
+    /// decrypted when the grant is sealed. Does nothing if the grant is no longer in the table.
     pub(crate) fn record_encrypted_write(
         &self,
         write_notice: &WriteNotice,
@@ -280,13 +283,13 @@ impl GrantTable {
         Ok(())
     }
 
-    /// Rejects all new accesses. The grants' owners keep their memory.
+    /// Rejects all further accesses by the peer. The grants' owners keep their memory.
     pub(crate) fn close(&self) {
         self.state.lock().is_closed = true;
         self.revoked_during_write.notify_waiters();
     }
 
-    /// Revokes the keys of expired grants on the RDMA device. Returns the earliest expiry time
+    /// Invalidates the keys of expired grants on the RDMA device. Returns the earliest expiry time
     /// among the remaining grants.
     #[cfg(feature = "verbs")]
     pub(crate) fn revoke_expired_on_device(&self) -> Option<Instant> {
@@ -311,8 +314,8 @@ impl GrantTable {
         next_expiry
     }
 
-    /// Revokes the keys of all grants on the RDMA device, after the connection has closed. The
-    /// grants' owners keep their memory.
+    /// Invalidates the keys of all grants on the RDMA device. Called after the connection has
+    /// closed. The grants' owners keep their memory.
     #[cfg(feature = "verbs")]
     pub(crate) fn revoke_all_on_device(&self) {
         let state = self.state.lock();
@@ -362,7 +365,8 @@ impl GrantTable {
         Err(receiver)
     }
 
-    /// Bug injected for testing: returns a grant's memory to its pool without revoking the key.
+    /// A deliberate bug, which tests must detect. Returns a grant's memory to its pool without
+    /// revoking the key.
     #[cfg(feature = "planted-bugs")]
     fn release_without_revoking(&self, key: u64) {
         let mut state = self.state.lock();
@@ -380,8 +384,8 @@ impl GrantTable {
         drop(released_buffer);
     }
 
-    /// Bug injected for testing: if the grant's buffer was taken from a `BufferParts`, returns that
-    /// buffer without revoking the key.
+    /// A deliberate bug, which tests must detect. If the grant's buffer is part of a larger buffer
+    /// (`BufferParts`), returns that part without revoking the key.
     #[cfg(feature = "planted-bugs")]
     fn take_part_without_revoking(&self, key: u64) -> Option<Buffer> {
         let mut state = self.state.lock();
@@ -408,8 +412,8 @@ impl GrantTable {
         let entry = occupied_entry.remove();
         drop(state);
         if let GrantedMemory::InUse(NextOwner::SealCaller(sender)) = entry.memory {
-            // If the caller of `seal` has stopped waiting, the send fails, and the buffer is
-            // dropped and returns to its pool.
+            // The send fails if the caller of `seal` has stopped waiting. The buffer is then
+            // dropped, which returns it to its pool.
             drop(sender.send(buffer));
         }
     }
@@ -451,7 +455,7 @@ pub(crate) struct IncomingWrite {
 }
 
 impl IncomingWrite {
-    /// Returns exactly the bytes that the WRITE targets.
+    /// Returns the part of the buffer that the WRITE must fill.
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         match &mut self.buffer {
             Some(buffer) => buffer.get_mut(self.range.clone()).unwrap_or_default(),
@@ -459,7 +463,8 @@ impl IncomingWrite {
         }
     }
 
-    /// Whether the WRITE may continue: its grant has not been revoked and has not expired.
+    /// Whether the WRITE may continue. That is the case until its grant is revoked or expires, or
+    /// the table is closed.
     pub(crate) fn is_permitted(&self) -> bool {
         let state = self.table.state.lock();
         let entry = state
@@ -531,8 +536,8 @@ impl Drop for GrantHandle {
         {
             return self.table.release_without_revoking(self.remote.key);
         }
-        // Idle memory returns to its pool here. Otherwise it returns when the WRITE in progress
-        // ends, or when the RDMA device has invalidated the key.
+        // If the memory is idle, it returns to its pool here. Otherwise it returns when the WRITE
+        // in progress ends, or when the RDMA device has invalidated the key.
         drop(self.revoke(false));
     }
 }

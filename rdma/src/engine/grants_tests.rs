@@ -1,5 +1,8 @@
-//! Tests of the grant table, which records the memory that a peer may access. The tests use no
-//! connection, so they control interleavings exactly.
+//! Tests of the grant table. A grant permits a peer to access a range of local memory. Sealing a
+//! write grant revokes it and returns its buffer to the owner.
+//!
+//! The tests call the table directly, without a connection, so that they control the exact order of
+//! events.
 
 use super::*;
 use crate::GRANT_TTL_UNLIMITED;
@@ -147,8 +150,8 @@ async fn seal_does_not_revoke_newer_grant_with_same_key() {
             .await
             .is_err()
     );
-    // Ending the WRITE frees the key. Create a new grant with the same key before the `seal` future
-    // is polled again.
+    // When the WRITE ends, its key can be reused. Create a new grant with the same key before the
+    // `seal` future is polled again.
     drop(incoming_write);
     let newer_grant = create_grant();
     drop(seal_future.await);

@@ -1,8 +1,8 @@
-//! Revokes a peer's memory access (its rkey) on the RDMA device. If the device enforces access, the
-//! rkey must be invalidated before the memory is reused.
+//! Revokes a peer's memory access by invalidating its rkey on the RDMA device. Where the device
+//! enforces access, this must happen before the memory is reused.
 //!
-//! Invalidation takes time, so revocation is asynchronous: a callback runs when the device confirms
-//! it.
+//! Invalidation takes time, so revocation is asynchronous. A callback runs when the device confirms
+//! the invalidation.
 //!
 //! Invariant: if several callers revoke the same rkey, each caller's callback is called exactly
 //! once, after the rkey is invalidated.

@@ -1,11 +1,12 @@
-//! The engine: the part of a connection that is the same for all providers (transports). It handles
-//! memory access grants, queue pair state, ordering, receiver-not-ready errors, and flushing
-//! operations after an error. For `shm` and `tcp`, which have no RDMA device, the engine emulates
-//! the NIC.
+//! The transport-independent part of an RDMA connection (the engine). A provider is a transport,
+//! one of `shm`, `tcp` and `verbs`. The providers transfer the data.
 //!
-//! The engine checks each operation at the responder (the end whose memory is accessed), so a
-//! revocation or connection failure there takes effect immediately. The providers transfer the
-//! data.
+//! The engine tracks the queue pair's state, and the grants that permit the peer to access local
+//! memory. It also orders operations, reports receiver-not-ready errors, and flushes operations
+//! after a failure. It thus emulates the NIC for `shm` and `tcp`, which have no RDMA device.
+//!
+//! Each operation is checked at the end whose memory it accesses. If that end revokes a grant or
+//! fails the connection, the change takes effect immediately.
 
 pub(crate) mod grants;
 pub(crate) mod guard;
@@ -113,7 +114,7 @@ impl QueuePair {
     }
 }
 
-/// A one-time signal that a provider's tasks have released all their resources.
+/// A one-time signal, which is set when a provider's tasks have released all their resources.
 #[derive(Default)]
 pub(crate) struct ShutdownSignal {
     is_set: std::sync::atomic::AtomicBool,

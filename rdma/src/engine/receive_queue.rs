@@ -1,8 +1,9 @@
-//! The bounded, ordered queue of messages and immediate values that the application has not yet
-//! received. If the queue stays full, the sender's operation fails with a receiver-not-ready error.
+//! The bounded, ordered queue of messages and immediate values that wait for the application to
+//! call `receive`. If the queue stays full, the sender's operation fails with a receiver-not-ready
+//! error.
 //!
-//! Invariant: `receive` returns all entries that arrived before the connection failed, and only
-//! then the connection's error.
+//! Invariant: after a connection failure, `receive` first returns all entries that arrived earlier.
+//! Only then does it return the connection's error.
 
 use crate::config::{RECEIVE_QUEUE_ENTRIES_MAX, Tunables};
 use crate::{ConnectionError, OperationError};
@@ -106,7 +107,8 @@ impl ReceiveQueue {
         self.state.lock().entries.len() < RECEIVE_QUEUE_ENTRIES_MAX
     }
 
-    /// Adds an entry, after `wait_for_space` has succeeded.
+    /// Adds an entry. The caller must first make sure that there is space, for example with
+    /// `wait_for_space`.
     pub(crate) fn push(&self, received: Received) {
         self.state.lock().entries.push_back(received);
         self.entry_available.notify_one();

@@ -45,8 +45,8 @@ pub(crate) struct PendingOperation {
     pub(crate) sequence_number: u64,
     pub(crate) operation: Operation,
     pub(crate) completion_sender: Completer,
-    /// `shm` only: the position just past this operation's descriptor in the shared-memory ring
-    /// that carries operations to the peer. `None` until the descriptor has been written.
+    /// Used only by the `shm` transport, which writes each operation to a shared-memory ring. The
+    /// ring position just past this operation, or `None` if it has not been written yet.
     pub(crate) ring_end: Option<u64>,
 }
 
@@ -89,8 +89,8 @@ pub(crate) struct SendQueueState {
     /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) last_sequence_number: u64,
     pub(crate) is_failed: bool,
-    /// Sequence number of the operation that `oldest_operation_age` last saw at the head of the
-    /// queue, and the time when it first saw that operation there.
+    /// The operation that `oldest_operation_age` last saw at the head of the queue. Holds its
+    /// sequence number, and the time when it was first seen there.
     head_first_seen: Option<(u64, Instant)>,
 }
 
@@ -156,9 +156,9 @@ impl SendQueue {
         }
     }
 
-    /// Completes all operations up to and including `sequence_number`, which the peer has acknowledged.
-    /// Fails if `sequence_number` was never posted, or if one of the operations is a READ, because an
-    /// acknowledgement carries no data.
+    /// Handles an acknowledgement from the peer by completing all operations up to and including
+    /// `sequence_number`. Fails if `sequence_number` was never posted. Also fails if one of the
+    /// operations is a READ, because an acknowledgement carries no data.
     pub(crate) fn complete_through(&self, sequence_number: u64) -> Result<(), OperationError> {
         let mut completed_count = 0;
         let mut state = self.state.lock();

@@ -1,5 +1,6 @@
-//! Stubs of the types for foreign peers (RDMA clients outside the cluster), for builds without the
-//! `verbs` feature. The types are uninhabited, so their methods can never be called.
+//! Stub types for builds without the `verbs` feature. The real types connect to RDMA clients
+//! outside the cluster, which are called foreign peers. The stubs are uninhabited, so their methods
+//! can never be called.
 
 use super::{
     DcTarget, ForeignConfig, ForeignError, PeerAccess, QueuePairAddress, ReceivedImmediate,

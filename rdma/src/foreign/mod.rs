@@ -1,11 +1,13 @@
-//! Manually connected queue pairs, for *foreign* peers: clients that do not speak the cluster's own
-//! RDMA protocol (the fabric protocol). Queue pair numbers, GIDs and packet sequence numbers are
-//! exchanged out of band (in HTTP headers, for S3 over RDMA). Neither the RDMA connection manager
-//! nor the fabric's handshake is used.
+//! Manually connected queue pairs for *foreign* peers. A foreign peer is a client that does not
+//! speak the cluster's own RDMA protocol.
+//!
+//! The two ends exchange queue pair numbers, GIDs and packet sequence numbers out of band. S3 over
+//! RDMA uses HTTP headers for this. Neither the RDMA connection manager nor the cluster's handshake
+//! is used.
 //!
 //! A `ForeignDomain` has its own RDMA protection domain and memory pool, so foreign peers share
-//! nothing with the cluster's connections. By default the peer gets no access to local memory: this
-//! end posts all READs and WRITEs, which access the peer's memory.
+//! nothing with the cluster's connections. By default, the peer has no access to local memory, and
+//! this end posts all READs and WRITEs.
 //!
 //! [`ForeignPair::expose_for_write`](crate::ForeignPair::expose_for_write) and
 //! [`ForeignPair::expose_for_read`](crate::ForeignPair::expose_for_read) expose local memory to a
@@ -16,13 +18,13 @@
 //! [`ForeignDomain::connect_dc_target`](crate::ForeignDomain::connect_dc_target) reaches a peer's
 //! DC target without exchanging queue pair parameters.
 //!
-//! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control,
-//! messages and retries.
+//! This module deliberately provides no flow control, messages, retries or peer authentication. The
+//! out-of-band exchange must authenticate the peer.
 //!
 //! Invariant: an operation owns its memory until the device can no longer access that memory.
 //!
-//! Dropping a future stops the wait, but does not cancel the transfer. The exception is the future
-//! of `post_write`. Dropping it before posting has finished closes the queue pair, because the
+//! Dropping a future stops the wait, but does not cancel the transfer. However, if the future of
+//! `post_write` is dropped before it has finished posting, the queue pair is closed, because the
 //! WRITE's completion could no longer be detected.
 //!
 //! Every build has these types. Without the `verbs` feature,
@@ -101,8 +103,8 @@ impl RemoteAddress {
 pub enum PeerAccess {
     /// No access: only this end posts operations.
     None,
-    /// The peer may WRITE to exposed memory. The queue pair has its own protection domain, and this
-    /// end can post only receives, no READs or WRITEs.
+    /// The peer may WRITE to exposed memory. The queue pair has its own protection domain. This end
+    /// can post receives, but not READs or WRITEs.
     WriteOnly,
     /// The peer may READ and WRITE. For trusted peers.
     ReadWrite,

@@ -1,5 +1,5 @@
-//! The secret shared by a cluster's processes. It is never sent: each end proves in the connection
-//! handshake that it has the key.
+//! The cluster key, a secret that all processes of a cluster share. The key is never sent. Instead,
+//! each end of a connection proves in the handshake that it has the key.
 
 use std::fmt;
 use std::hint::black_box;

@@ -17,8 +17,8 @@ pub struct UnauthenticatedPeers {
 #[derive(Default)]
 struct RegistryState {
     next_activity_sequence: u64,
-    /// Each peer's eviction signal, keyed by a sequence number that orders the peers by last
-    /// activity, oldest first.
+    /// Each peer's eviction signal, keyed by the sequence number of the peer's last activity. The
+    /// first entry is the least recently active peer.
     eviction_signals: BTreeMap<u64, Arc<Notify>>,
 }
 

@@ -63,7 +63,7 @@ impl PageAllocator {
         Some(self.allocate_from_run(run, start_page, page_count))
     }
 
-    /// Takes `page_count` pages out of a free run, beginning at `start_page`.
+    /// Takes `page_count` pages out of a free run, beginning at `start_page`. Returns `start_page`.
     fn allocate_from_run(
         &mut self,
         (run_len, first_page): (u32, u32),

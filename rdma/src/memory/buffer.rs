@@ -18,15 +18,15 @@ pub struct Buffer {
     bytes: usize,
 }
 
-/// An opaque guard that a caller attaches to memory. It is dropped once no buffer, operation or
-/// grant (a peer's permission to access the memory) uses that memory.
+/// An opaque guard that a caller attaches to memory. It is dropped once the memory is no longer
+/// used by a buffer or an operation, and no peer has access to it.
 pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
 /// The owner of a buffer's memory.
 enum Backing {
     Pool(LeasedPages),
-    /// Externally owned memory. If `is_writable` is false, the buffer may leave this module only
-    /// inside a `Frozen`.
+    /// Externally owned memory. If `is_writable` is false, code outside this module must see the
+    /// buffer only as a `Frozen`.
     Adopted {
         memory: Arc<AdoptedMemory>,
         start: usize,
@@ -148,7 +148,8 @@ impl Buffer {
     }
 
     /// Returns a second buffer over the same memory. This is unsound, and exists only to inject
-    /// bugs in tests. The pages return to the pool when the original is dropped.
+    /// bugs in tests. The pages return to the pool when `self` is dropped, even if the duplicate
+    /// still exists.
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn duplicate_unsound(&self) -> Option<Self> {
         let Backing::Pool(pages) = &self.backing else {
@@ -204,11 +205,12 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the memory is initialised: the pool is a memfd, which starts zeroed, and the
-        // owner of adopted memory guarantees initialisation. The memory stays mapped while
-        // `self.backing` lives, and belongs only to this buffer. Nothing can modify it while the
-        // slice exists, because `&self` excludes `&mut self`, and shared-memory peers map the pool
-        // read-only.
+        // SAFETY: the memory is initialised. A pool is a memfd, which starts zeroed. For adopted
+        // memory, its owner guarantees this.
+        //
+        // The memory stays mapped while `self.backing` lives, and belongs only to this buffer.
+        // Nothing can modify it while the slice exists, because `&self` excludes `&mut self`, and
+        // shared-memory peers map the pool read-only.
         unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
     }
 }
@@ -253,8 +255,8 @@ impl Frozen {
     }
 
     /// Makes the buffer writable again. Returns the whole original buffer, even if `self` is a
-    /// slice of it. Fails if a clone, operation or grant shares the buffer, or if the memory is
-    /// externally owned and read-only.
+    /// slice of it. Fails if the buffer is still shared with a clone, an operation or a peer. Also
+    /// fails for read-only adopted memory.
     pub fn try_unfreeze(self) -> Result<Buffer, Frozen> {
         if matches!(
             self.buffer.backing,

@@ -2,11 +2,11 @@
 //! require an RDMA NIC, which accesses the memory through a DMA-BUF (the kernel's mechanism for
 //! sharing memory between drivers).
 //!
-//! The CPU never accesses device memory, so that memory cannot back a `Buffer`. Its only use is in
+//! Device memory cannot back a `Buffer`, because the CPU never accesses it. It can only be used in
 //! a *grant*, which permits a peer to access it ([`crate::Connection::grant_device_read`]).
 //!
-//! Invariant: the memory's owner is dropped only after the last grant and NIC registration have
-//! been dropped. Host memory ([`super::host`]) has the same invariant.
+//! Invariant: `DeviceMemory::owner` is dropped only after the memory's last grant and NIC
+//! registration. Host memory ([`super::host`]) has the same invariant.
 
 use super::buffer::Keepalive;
 use super::host::{AdoptedMemory, DmaBuf};

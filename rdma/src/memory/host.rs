@@ -1,19 +1,17 @@
-//! Externally owned memory that a domain's connections use directly, such as the buffers of a
-//! training job.
+//! Externally owned memory, such as the buffers of a training job, that the connections of an RDMA
+//! `Domain` use directly.
 //!
-//! The domain *adopts* such memory: it uses the memory in place, and never copies it into the pool.
-//! A [`HostRegion`](super::HostRegion) hands out the same [`Buffer`](super::Buffer)s and
-//! [`Frozen`](super::Frozen)s as the pool does. They can be granted and posted like pool memory,
-//! with one exception:
+//! The domain *adopts* such memory. That is, it uses the memory in place, and never copies it into
+//! its own registered pool. A [`HostRegion`](super::HostRegion) hands out the same
+//! [`Buffer`](super::Buffer)s and [`Frozen`](super::Frozen)s as the pool does.
 //!
-//! | | `shm` | `tcp` | `verbs` |
-//! |---|---|---|---|
-//! | granted for writing, target of a READ | yes | yes | yes |
-//! | granted for reading, source of a WRITE | no: a peer maps the pool and nothing else | yes | yes |
+//! As with the pool, a peer can access the memory only through a *grant*, which covers an exact
+//! range, one access right and one connection. Adopted memory can be used in grants and operations
+//! like pool memory, except on the shared-memory (`shm`) transport. An `shm` peer maps only the
+//! pool, so adopted memory cannot be granted to it for reading, or be the source of a WRITE to it.
 //!
-//! Adopted memory is registered with an RDMA device once, on first use, in the pool's protection
-//! domain and without remote access rights. As with the pool, a peer can access the memory only
-//! through a grant, which covers an exact range, one access right and one connection.
+//! Adopted memory is registered with an RDMA device once, on first use. The registration is in the
+//! pool's protection domain, and has no remote access rights.
 //!
 //! Invariant: the memory's owner (a [`HostMemory`] value) is dropped only after the last buffer,
 //! operation, grant, memory window and registration that uses the memory. A dropped future or a
@@ -35,25 +33,25 @@ use std::time::Instant;
 /// is not a real address. All adopted regions share this base, because the rkey of a grant
 /// identifies the region.
 const ADOPTED_MEMORY_BASE: usize = 1 << 45;
-/// The address that peers see equals the real address modulo this size. RDMA devices require both
-/// addresses to have the same offset within a page, and the page may be a huge page.
+/// RDMA devices require the address that peers see to have the same offset within a page as the
+/// real address. The page may be a huge page, so the two addresses are kept equal modulo this size.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The owner of a range of memory outside the pool. A domain may use that memory until the owner is
 /// dropped.
 ///
-/// Dropping the owner releases the memory. The drop must not block, because it may run on any
-/// thread, while a transfer completes.
+/// Dropping the owner releases the memory. The drop must not block, because it may run on whichever
+/// thread completes the last transfer.
 ///
 /// # Safety
 ///
-/// - `bytes` bytes from `start` must be mapped and initialised until the owner is dropped, and
-///   writable if `is_writable` returns true. All three methods must always return the same values.
+/// - The `bytes()` bytes at `start()` must be mapped and initialised until the owner is dropped.
+/// - They must be writable if `is_writable` returns true.
+/// - Each of the three methods must return the same value on every call.
 pub unsafe trait HostMemory: Send + Sync + 'static {
     /// Returns the address of the first byte.
     fn start(&self) -> NonNull<u8>;
     fn bytes(&self) -> usize;
-    /// Returns whether the memory is writable.
     fn is_writable(&self) -> bool;
 }
 
@@ -105,8 +103,8 @@ impl AdoptedMemory {
         Self::from_parts(pool, memory_range, None, Box::new(memory))
     }
 
-    /// Adopts GPU or other device memory. It cannot back a buffer, and can only be granted to
-    /// peers.
+    /// Adopts GPU or other device memory. Such memory can be granted to peers, but cannot back a
+    /// `Buffer`.
     pub(super) fn for_device_memory(
         pool: Arc<PagePool>,
         (address, bytes, is_writable): (u64, usize, bool),

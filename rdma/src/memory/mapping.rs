@@ -31,15 +31,15 @@ pub(crate) struct SealedMapping {
     memfd: OwnedFd,
 }
 
-// SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each
-// byte is controlled by the type that wraps it (`Buffer`, `LocalControlBlock`, `PeerControlBlock`).
+// SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. The wrapping
+// type, such as `Buffer`, `LocalControlBlock` or `PeerControlBlock`, controls access to each byte.
 unsafe impl Send for SealedMapping {}
 // SAFETY: as above; `SealedMapping` itself hands out only the base address.
 unsafe impl Sync for SealedMapping {}
 
 impl SealedMapping {
-    /// Maps `bytes` bytes of zeroed memory, shown as `name` in `/proc/PID/maps`. `bytes` must be a
-    /// positive multiple of the page size. Pages become resident on first access.
+    /// Maps `bytes` bytes of zeroed memory. `bytes` must be a positive multiple of the page size.
+    /// The mapping appears as `name` in `/proc/PID/maps`. Pages become resident on first access.
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
         Self::create_with_flags(name, bytes, MemfdFlags::empty())
     }

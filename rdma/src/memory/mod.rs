@@ -1,10 +1,10 @@
-//! Registered memory: one mapping, divided into buffers whose types control access. Externally
-//! owned memory ([`host`]) uses the same types.
+//! Memory that is registered for RDMA. A [`Pool`] is one mapping, which is divided into buffers.
+//! The type of a buffer controls access to it. A [`Buffer`] is exclusively owned and writable, and
+//! a [`Frozen`] is shared and immutable. Externally owned memory ([`host`]) uses the same two
+//! types.
 //!
-//! A [`Buffer`] is exclusively owned and writable, and a [`Frozen`] is shared and immutable. The
-//! memory returns to its [`Pool`] when the last owner drops it. Posted operations count as owners,
-//! and so do grants (a peer's permissions to access the memory). This module knows nothing about
-//! peers.
+//! Memory returns to its pool when its last owner drops it. Posted operations count as owners. So
+//! do grants, which permit a peer to access the memory. This module knows nothing about peers.
 //!
 //! Invariant: at any time, each byte of the mapping belongs to at most one `Buffer`, or to the
 //! `Frozen`s made from it.
@@ -37,5 +37,5 @@ pub use parts::BufferParts;
 pub use pool::Pool;
 pub use region::HostRegion;
 
-/// Buffer alignment: the page size, which direct I/O also requires.
+/// The page size. Buffers are aligned to it, which direct I/O also requires.
 pub(crate) const PAGE_BYTES: usize = 4096;

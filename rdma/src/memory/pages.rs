@@ -81,7 +81,8 @@ impl LeasedPages {
     }
 
     /// Returns a second handle to the same pages. This is unsound, and exists only to inject bugs
-    /// in tests. The pages return to the pool when the original is dropped.
+    /// in tests. The pages return to the pool when `self` is dropped, even if the duplicate still
+    /// exists.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn duplicate_unsound(&self) -> Self {
         Self {
@@ -100,8 +101,8 @@ impl Drop for LeasedPages {
 }
 
 impl PagePool {
-    /// Creates a pool of at least `bytes` bytes, with one partition of its pages for each of
-    /// `numa_nodes`. `create_mapping` maps the memory.
+    /// Creates a pool of at least `bytes` bytes, and divides its pages evenly among `numa_nodes`.
+    /// `create_mapping` maps the memory.
     pub(super) fn create(
         bytes: usize,
         numa_nodes: &[usize],
@@ -246,8 +247,8 @@ impl PagePool {
         let _ = self.reclaim_callback.set(Box::new(callback));
     }
 
-    /// Runs the reclaim callback. Must be called with no lock held, since the callback frees pages
-    /// through `release_and_serve_waiters`, which takes the state lock.
+    /// Runs the reclaim callback. The caller must hold no lock, because the callback frees pages,
+    /// and freeing them takes the state lock.
     fn run_reclaim_callback(&self) {
         if let Some(callback) = self.reclaim_callback.get() {
             callback();
@@ -295,8 +296,8 @@ impl PagePool {
     }
 }
 
-/// Sends each waiter its pages. The caller must not hold the state lock: if a waiter was cancelled,
-/// its pages are dropped here, and dropping them takes that lock.
+/// Sends each waiter its pages. The caller must not hold the state lock, because the pages of a
+/// cancelled waiter are dropped here, which takes that lock.
 fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<LeasedPages>, LeasedPages)>) {
     for (sender, pages) in served_waiters {
         drop(sender.send(pages));

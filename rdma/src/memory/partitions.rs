@@ -1,8 +1,8 @@
-//! NUMA partitions of a registered memory pool: an equal share of its pages on each NUMA node that
-//! has an RDMA device.
+//! Divides a registered memory pool into NUMA partitions. Each NUMA node that has an RDMA device
+//! gets an equal share of the pages.
 //!
-//! The pool remains a single mapping, with one memory registration per RDMA device. With a single
-//! NUMA node there is one partition, and allocation ignores partitions.
+//! The pool remains a single mapping, with one memory registration per RDMA device. If there is
+//! only one partition, allocation ignores it.
 
 #[cfg(feature = "verbs")]
 use super::PAGE_BYTES;

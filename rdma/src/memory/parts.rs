@@ -39,7 +39,7 @@ impl BufferParts {
         Some(part)
     }
 
-    /// Returns the whole buffer. Returns `None` if a part is still in use; the memory is then
+    /// Returns the whole buffer, or `None` if a part is still in use. In that case, the memory is
     /// released when the last part is dropped.
     pub fn join(self) -> Option<Buffer> {
         Arc::into_inner(self.whole_buffer)

@@ -69,7 +69,8 @@ impl HostRegion {
         }
     }
 
-    /// Returns whether any clone, buffer, operation or grant still uses the memory.
+    /// Returns whether the memory is still used by a clone, a buffer or an operation, or is granted
+    /// to a peer.
     pub fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.memory) > 1
     }
@@ -82,8 +83,8 @@ impl HostRegion {
     /// Nothing else may access these bytes until the buffer, and everything made from it, is
     /// dropped.
     ///
-    /// If application code outside the caller's control accesses them anyway, the bytes have
-    /// unspecified values. This crate's memory management never depends on those values.
+    /// Application code that the caller cannot control may break this rule. The bytes then have
+    /// unspecified values, but this crate's memory management never depends on them.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .len_if_in_bounds(&range)

@@ -1,22 +1,23 @@
 //! The control block through which one end of a shared-memory connection publishes its state. Only
-//! the owning end writes the block, and the peer only reads it. The *reactor* is the task that
-//! serves the connection. A *descriptor* describes one posted operation.
+//! the owning end writes the block, and the peer only reads it.
+//!
+//! At offset 4096, the block holds a ring buffer of *descriptors*, one for each operation that this
+//! end has posted. The ring is indexed by position modulo `RING_BYTES`. It needs no consumer index,
+//! because an entry is free once its operation has completed.
 //!
 //! The block starts with these words (`ControlWord`), each in its own cache line:
 //!
 //! - Offset 0, `Produced`: total bytes written to the ring.
 //! - Offset 64, `Completed`: number of the peer's operations that this end has executed, in order.
-//! - Offset 128, `Status`: 0, or the error with which this end rejected the peer's next operation.
+//! - Offset 128, `Status`: 0, or the error with which this end rejected an operation of the peer.
+//!   The rejected operation is the one after the last completed one.
 //! - Offset 192, `ReadsDone`: number of this end's READs whose data has been copied from the peer's
-//!   pool.
-//! - Offset 256, `Sleeping`: incremented whenever the reactor sleeps or wakes, and so odd while it
-//!   sleeps.
+//!   memory.
+//! - Offset 256, `Sleeping`: incremented whenever the task that serves this end sleeps or wakes.
+//!   An odd value means that the task is asleep.
 //! - Offset 320, `Awaited`: sequence number of the local operation whose completion must wake this
 //!   end.
 //! - Offset 384, `Closed`: 0, `CLOSING` (1) or `PEER_ACCESS_STOPPED` (2).
-//!
-//! The ring of descriptors starts at offset 4096, and is indexed by position modulo `RING_BYTES`.
-//! It has no consumer index: a ring entry is free once its operation has completed.
 
 use super::peer::PeerMapping;
 use crate::memory::SealedMapping;
@@ -131,8 +132,8 @@ impl PeerControlBlock {
     }
 
     pub(super) fn load(&self, word: ControlWord) -> u64 {
-        // SAFETY: as in `LocalControlBlock::atomic_word`; the memory is mapped read-only, which an atomic load of
-        // 8 bytes allows.
+        // SAFETY: as in `LocalControlBlock::atomic_word`. An 8-byte atomic load is allowed on
+        // read-only memory.
         unsafe {
             AtomicU64::from_ptr(
                 self.mapping

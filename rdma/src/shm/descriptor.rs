@@ -1,9 +1,18 @@
-//! Descriptors: the ring entries that describe a posted WRITE, READ or SEND to the peer. Each is 40
-//! bytes, little-endian. A SEND's message follows its descriptor, padded to a multiple of 8 bytes.
+//! A descriptor is an entry in the shared-memory ring that describes a posted WRITE, READ or SEND
+//! to the peer. A SEND's message follows its descriptor, padded to a multiple of 8 bytes.
+//!
+//! A descriptor is 40 bytes, little-endian. The layout, by byte offset:
 //!
 //! ```text
-//! 0 kind   1 flags (bit 0: has immediate)   2..4 zero   4..8 bytes   8..16 key
-//! 16..24 address (the responder's)   24..32 offset (in the initiator's pool)   32..36 immediate   36..40 zero
+//! 0       kind
+//! 1       flags (bit 0: has immediate data)
+//! 2..4    zero
+//! 4..8    length in bytes
+//! 8..16   remote key (rkey)
+//! 16..24  address in the peer's memory
+//! 24..32  offset of a WRITE's data in the sender's memory pool
+//! 32..36  immediate data
+//! 36..40  zero
 //! ```
 
 /// Size of an encoded descriptor.

@@ -25,8 +25,9 @@ impl WakeEvent {
 
     /// Waits for a wake-up, which may be spurious.
     ///
-    /// The eventfd's counter is never read, which saves a system call per wake-up. Edge-triggered
-    /// epoll reports every write anyway, and the counter would take over 500 years to overflow.
+    /// The eventfd's counter is never read, which saves a system call per wake-up. That is safe,
+    /// because edge-triggered epoll reports every write, and the counter would take over 500 years
+    /// to overflow.
     pub(super) async fn wait(&self) {
         if let Ok(mut ready_guard) = self.event_fd.readable().await {
             ready_guard.clear_ready();

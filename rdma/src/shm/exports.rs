@@ -1,7 +1,6 @@
-//! Passes an [`Export`] (an immutable shared-memory buffer) to the peer. The export's memfd is sent
-//! over the connection's Unix socket, together with a random 8-byte token. The sender then refers
-//! to the export by that token in a fabric message (SEND). The memfd always arrives before that
-//! message.
+//! Passes an [`Export`] (an immutable shared-memory buffer) to the peer. The sender passes the
+//! export's memfd over the connection's Unix socket, together with a random 8-byte token. It then
+//! refers to the export by that token in a SEND. The memfd always arrives before the SEND.
 
 use super::ShmLink;
 use super::peer::PeerMapping;
@@ -24,9 +23,9 @@ impl ShmLink {
         Ok(token)
     }
 
-    /// Reads one token and its memfd from the socket without waiting. Only the end that initiated
-    /// the connection stores them; the other end discards them. Returns the number of bytes read,
-    /// which is 0 if the peer has closed the socket.
+    /// Reads one token and its memfd from the socket without waiting. The end that initiated the
+    /// connection stores them, and the accepting end discards them. Returns the number of bytes
+    /// read, which is 0 if the peer has closed the socket.
     pub(super) fn receive_export(&self) -> io::Result<usize> {
         let mut token_bytes = [0; size_of::<u64>()];
         let mut cmsg_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

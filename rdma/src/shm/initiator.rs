@@ -1,6 +1,8 @@
-//! The posting side of shared-memory (`shm`) operations. Writes a descriptor for each operation to
-//! this end's ring, and reads completions from the control block in which the peer publishes its
-//! state. This code runs on whichever thread posts an operation or waits for one.
+//! The posting side of shared-memory (`shm`) operations. Each end publishes its state in a shared
+//! control block, which includes a ring buffer. This module writes a descriptor for each operation
+//! to this end's ring, and reads completions from the peer's control block.
+//!
+//! This code runs on whichever thread posts an operation or waits for one.
 
 use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
@@ -62,8 +64,8 @@ impl ShmLink {
         };
         self.own_control
             .store_max(ControlWord::Awaited, sequence_number);
-        // The memory fence ensures that no completion is missed. Either the peer sees this request
-        // when it completes the operation, or the load below sees the completion.
+        // The memory fence ensures that no completion is missed. Either the peer sees the store
+        // above when it completes the operation, or the load below sees the completion.
         fence(Ordering::SeqCst);
         if self.peer_control.load(ControlWord::Completed)
             > self.reaped_count.load(Ordering::Acquire)
@@ -74,7 +76,8 @@ impl ShmLink {
 
     /// Processes the operations that the peer has completed or rejected.
     pub(super) fn reap_completions(&self) {
-        // Load the error code first: once the peer has set it, the peer's completed count is final.
+        // Load the error code first. Once the peer has set it, the peer's completed count no longer
+        // changes.
         let error_code = self.peer_control.load(ControlWord::Status);
         let completed_count = self.peer_control.load(ControlWord::Completed);
         let (reap_result, should_wake_peer) = {
@@ -106,8 +109,9 @@ impl ShmLink {
         }
     }
 
-    /// Completes the operations with sequence numbers up to and including `completed_count`,
-    /// copying the data of READs from the peer's pool. Returns the number of operations completed.
+    /// Completes the operations with sequence numbers up to and including `completed_count`. For a
+    /// READ, copies the data from the peer's memory pool. Returns the number of operations that
+    /// this call completed.
     fn complete_through(
         &self,
         send_state: &mut SendQueueState,

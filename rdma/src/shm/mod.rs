@@ -1,37 +1,37 @@
-//! The `shm` provider: connects processes on one host through shared memory. Each end can write
-//! only its own memory, and maps the other end's read-only.
+//! The `shm` transport, which connects processes on one host through shared memory. Each end can
+//! write only its own memory, and maps the other end's read-only.
 //!
 //! Each end shares one **control block** ([`control`]) per connection. The block holds a ring of
-//! descriptors for the operations that this end has posted, and counters of the peer's operations
+//! descriptors for the operations that this end has posted. It also counts the peer's operations
 //! that this end has executed. Each end also shares its memory **pool**, which is the same for all
 //! its connections. At each end, a task called the **reactor** serves the connection.
 //!
-//! The peer maps the control block and the pool read-only, from sealed memfds, so neither end can
-//! modify or truncate memory that the other relies on. The file descriptors are passed over a Unix
-//! socket, after both ends have authenticated with the cluster key. The socket closes when the peer
-//! dies for any reason.
+//! The control block and the pool are sealed memfds, so neither end can modify or truncate memory
+//! that the other relies on. The file descriptors are passed over a Unix socket, after both ends
+//! have authenticated with the cluster key. The socket closes when the peer dies for any reason.
 //!
-//! The *initiator* posts an operation, and the *responder* executes it. A *grant* is the
-//! responder's permission to access a range of its memory.
+//! The *initiator* posts an operation, and the *responder* executes it. With a *grant*, the
+//! responder permits the initiator to access a range of its memory. A WRITE or READ copies its data
+//! only once.
 //!
-//! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one
-//!   copy. Because the responder does the copy, even a stalled initiator cannot touch the
-//!   destination after its grant is revoked.
+//! - WRITE: the responder checks the grant and copies from the initiator's pool. Because the
+//!   responder does the copy, even a stalled initiator cannot touch the destination after its grant
+//!   is revoked.
 //! - READ: the responder checks the grant and pins the immutable bytes. The initiator copies them
-//!   from the responder's pool and reports that it is done, which unpins them. This takes one copy.
-//!   The bytes are also unpinned if the initiator dies.
+//!   from the responder's pool. The responder unpins them when the initiator reports that it is
+//!   done, or dies.
 //! - SEND: the message travels in the ring.
 //!
-//! Limits: a peer can *read* the whole pool, not only granted ranges. Peers of one pool must trust
-//! each other with its contents, so an external client gets its own `Domain`, with a separate pool.
-//! A hostile peer can also make this end's write to the peer's eventfd block.
+//! Limitations: a peer can *read* the whole pool, not only granted ranges. All peers of one pool
+//! must therefore be trusted with its contents, and an external client gets its own `Domain`, with
+//! a separate pool. A hostile peer can also block this end when it writes to the peer's eventfd.
 //!
-//! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A peer
-//! that changes its memory meanwhile harms only itself.
+//! Peer memory is never read twice. A descriptor is first copied out, and the copy is validated and
+//! used. A peer that changes its memory meanwhile harms only itself.
 //!
-//! Each end wakes the other through an eventfd, but only if the other end has announced that it is
-//! sleeping, and at most once per sleep. A completion causes a wake-up only if the initiator has
-//! asked for one.
+//! Each end wakes the other through an eventfd. It does so only if the other end has announced that
+//! it is sleeping, and at most once per sleep. A completion causes a wake-up only if the initiator
+//! has asked for one.
 //!
 //! Invariant: memory that the peer may be copying from is not reused until the operation completes,
 //! the peer reports that it has stopped, or the peer is dead.
@@ -78,8 +78,8 @@ pub(crate) struct ShmLink {
     /// The Unix socket to the peer. It carries the memfds of exports (immutable buffers outside the
     /// pool), and closes when the peer exits.
     socket: UnixStream,
-    /// The tokens and memfds of received exports that have not been mapped yet. `None` at the end
-    /// that accepted the connection, which discards any exports.
+    /// The received exports that have not been mapped yet, each as its identifying token and its
+    /// memfd. `None` at the end that accepted the connection, which discards any exports.
     received_exports: Mutex<Option<VecDeque<(u64, OwnedFd)>>>,
     ring_producer: Mutex<RingProducer>,
     /// Number of this end's operations whose completions have been processed.
@@ -143,8 +143,8 @@ impl ShmLink {
 }
 
 impl Drop for ShmLink {
-    /// Leaks any quarantined buffers that a live peer may still be copying from. The reactor
-    /// normally frees them, so they remain only if the runtime shut down first.
+    /// Leaks any quarantined buffers that a live peer may still be copying from. This happens only
+    /// if the runtime shut down before the reactor could free them.
     fn drop(&mut self) {
         let quarantined_operations = std::mem::take(self.quarantined_operations.get_mut());
         if !quarantined_operations.is_empty()

@@ -15,9 +15,9 @@ use std::ptr::{NonNull, null_mut};
 /// The `statfs` file system type of a memfd backed by normal pages. A hugetlb memfd is rejected,
 /// because accessing it can raise SIGBUS if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// Limit on the resident size of one mapping. The peer's pages count toward this process's resident
-/// set once they have been read. When they exceed this size, they are all released. Peers reuse
-/// their buffers, so a steady load usually stays below the limit and causes no page faults.
+/// Limit on the resident size of one mapping. Pages that this process has read count toward its
+/// resident set. When they exceed this limit, they are all released. Peers reuse their buffers, so
+/// a steady load usually stays below the limit and causes no page faults.
 const RESIDENT_BYTES_MAX: usize = 16 << 20;
 /// Number of bytes that Linux maps per page fault by default (its fault-around size).
 const FAULT_AROUND_BYTES: usize = 64 << 10;
@@ -25,7 +25,8 @@ const FAULT_AROUND_BYTES: usize = 64 << 10;
 pub(super) struct PeerMapping {
     base_address: NonNull<u8>,
     bytes: usize,
-    /// The indexes of the `FAULT_AROUND_BYTES` blocks that were read since the pages were last released.
+    /// The blocks that were read since the last `release_pages`, by index. A block is
+    /// `FAULT_AROUND_BYTES` long.
     resident_blocks: Mutex<BTreeSet<usize>>,
 }
 
@@ -90,9 +91,9 @@ impl PeerMapping {
             return false;
         }
         // SAFETY: the source range was just checked to lie in the mapping, which is sealed against
-        // shrinking. The destination is a unique reference to our own memory, which is not backed
-        // by any peer's file, so the two do not overlap. No Rust reference to the source exists;
-        // another process may write to it, and any value that we read is acceptable.
+        // shrinking. The destination is a unique reference to our own memory, so it cannot overlap
+        // the peer's file. No Rust reference to the source exists. Another process may write to the
+        // source, but any value that we read is acceptable.
         unsafe {
             std::ptr::copy_nonoverlapping(
                 self.base_address.as_ptr().add(offset),

@@ -1,6 +1,8 @@
-//! The reactor: one task per shared-memory connection. It executes the operations in the peer's
-//! ring, processes this end's completions, and sleeps when idle. Each end publishes its state to
-//! the other in the words (`ControlWord`) of a shared control block.
+//! The reactor, the task that serves one end of a shared-memory connection. It executes the peer's
+//! operations, processes this end's completions, and sleeps when idle.
+//!
+//! Each end has a control block, which the other end can read. The block holds a ring of posted
+//! operations, and words that describe the end's state (`ControlWord`).
 //!
 //! Invariant: this end sets its `Closed` word to `PEER_ACCESS_STOPPED` only once it no longer
 //! copies from the peer's memory.
@@ -83,8 +85,8 @@ impl<'a> Reactor<'a> {
     /// Does all pending work. Returns `true` once the connection has ended.
     async fn process_pending_work(&mut self) -> bool {
         let link = self.link;
-        // Load the peer's close state before reading the ring, so that every operation that the
-        // peer posted before it closed or died is executed.
+        // Load the peer's close state before reading the ring. This ensures that we execute every
+        // operation that the peer posted before it closed or died.
         let peer_close_state = link.peer_control.load(ControlWord::Closed);
         let is_peer_gone = self.is_peer_gone;
         let ring_result = self.process_ring().await;
@@ -139,7 +141,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// `available_bytes` is the number of unconsumed bytes in the peer's ring.
+    /// Executes the next operation in the peer's ring, which has `available_bytes` unconsumed
+    /// bytes.
     async fn execute_next_operation(&mut self, available_bytes: u64) -> Result<(), OperationError> {
         let protocol_error = OperationError::RemoteOperation;
         let mut encoded_descriptor = [0; DESCRIPTOR_BYTES];
@@ -267,8 +270,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Wakes the peer if it is asleep and awaits an operation that has completed since the previous
-    /// call to this method.
+    /// Wakes the peer if it is asleep and is waiting for one of the operations that have completed
+    /// since the previous call.
     fn notify_peer(&mut self) {
         if self.completed_count == self.last_notified_count {
             return;
@@ -288,8 +291,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Whether `process_pending_work` has work to do. A peer counter that has decreased does not count as work,
-    /// because a faulty peer could otherwise cause a busy loop.
+    /// Whether `process_pending_work` has anything to do. A decrease in one of the peer's counters
+    /// is ignored, because a faulty peer could otherwise cause a busy loop.
     fn has_work(&self) -> bool {
         let peer_control = &self.link.peer_control;
         peer_control.load(ControlWord::Produced) != self.consumed_bytes
@@ -364,8 +367,8 @@ impl<'a> Reactor<'a> {
 }
 
 /// Resolves when the peer has died or dropped the connection. By then, the peer can no longer be
-/// copying from this end's pool: the kernel closes a dead process's socket only after unmapping its
-/// memory.
+/// copying from this end's memory, because the kernel unmaps a dead process's memory before it
+/// closes the socket.
 ///
 /// While waiting, also receives any exports (immutable shared buffers) that the peer sends over the
 /// socket.

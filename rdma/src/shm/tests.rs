@@ -1,6 +1,7 @@
-//! Tests of a shared-memory connection with a malicious peer, whose control block, ring and pool
-//! hold arbitrary, changing data. The connection may fail, but the honest end must not panic, hang,
-//! leak memory or allow a write that it has not granted.
+//! Tests of a shared-memory connection with a malicious peer. The peer writes arbitrary, changing
+//! data to the memory that it shares, including its control block and its ring of operations. The
+//! connection may fail, but the honest end must not panic, hang, leak memory or allow a write that
+//! it has not granted.
 #![cfg(test)]
 
 use super::control::{
@@ -29,8 +30,8 @@ const CONTROL_WORDS: [ControlWord; 7] = [
     ControlWord::Closed,
 ];
 
-/// A connection under test. `link` and `connection` are the honest end. The test acts as the peer
-/// through `control` and `socket`.
+/// A connection under test. The test acts as the malicious peer through `control` and `socket`. The
+/// other two fields belong to the honest end.
 struct MaliciousPeer {
     link: Arc<ShmLink>,
     connection: Connection,
@@ -221,8 +222,8 @@ async fn each_protocol_violation_yields_the_expected_error() {
     assert_eq!(CONTROL_BLOCK_BYTES, 4096 + RING_BYTES as usize);
 }
 
-/// A WRITE whose source range lies outside the initiator's pool is rejected, even with a valid
-/// grant.
+/// A WRITE is rejected if its source range lies outside the peer's memory pool, even if the peer
+/// has a valid grant for the destination.
 #[tokio::test]
 async fn write_from_beyond_peer_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
@@ -298,8 +299,8 @@ async fn failed_write_buffer_is_held_until_peer_stops() {
     assert_eq!(pool.free_bytes(), 4096);
 }
 
-/// If the peer decreases its counters, that must not count as pending work: the reactor sleeps, and
-/// the connection stays open.
+/// A decrease in the peer's counters must not count as pending work. The connection stays open, and
+/// the task that serves it (the reactor) goes to sleep.
 #[tokio::test]
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();

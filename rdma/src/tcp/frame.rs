@@ -1,12 +1,20 @@
-//! Frame headers: 40 bytes, little-endian, followed by the payload if there is one.
+//! Frame headers of the `tcp` transport. A header is followed by the frame's payload, if it has
+//! one. Requests are numbered from 1 in each direction. A response carries the sequence number of
+//! its request.
+//!
+//! A header is 40 bytes, little-endian. The layout, by byte offset:
 //!
 //! ```text
-//! 0 kind   1 flags (bit 0: has immediate)   2..4 zero   4..8 payload or range length   8..16 sequence
-//! 16..24 key   24..32 address   32..36 immediate data or error code   36..40 zero
+//! 0       kind
+//! 1       flags (bit 0: has immediate data)
+//! 2..4    zero
+//! 4..8    length of the payload, or of the range to read
+//! 8..16   sequence number
+//! 16..24  remote key (rkey)
+//! 24..32  address
+//! 32..36  immediate data or error code
+//! 36..40  zero
 //! ```
-//!
-//! Requests are numbered from 1 in each direction. A response carries the sequence number of its
-//! request.
 
 /// Size of an encoded header.
 pub(crate) const HEADER_BYTES: usize = 40;
@@ -35,12 +43,12 @@ pub(crate) enum Frame {
     Send { sequence: u64, bytes: u32 },
     /// Response: all requests with sequence numbers up to and including `sequence` were executed.
     Ack { sequence: u64 },
-    /// Response to a READ, followed by its data. All earlier requests were executed.
+    /// Response to a READ, followed by its data. It also acknowledges all earlier requests.
     ReadData { sequence: u64, bytes: u32 },
-    /// Response: request `sequence` failed, and all earlier ones were executed. Always the last
-    /// frame.
+    /// Response: request `sequence` failed, and all earlier ones were executed. No frame follows
+    /// this one.
     Reject { sequence: u64, code: u32 },
-    /// Orderly close. Always the last frame.
+    /// Closes the connection cleanly. No frame follows this one.
     Bye,
 }
 

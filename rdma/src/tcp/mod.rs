@@ -1,15 +1,17 @@
-//! The `tcp` provider: RDMA-style operations over a TCP stream, for hosts that cannot reach each
-//! other over RDMA.
+//! The `tcp` transport, which runs RDMA-style operations over a TCP stream. It is for hosts that
+//! cannot reach each other over RDMA.
 //!
-//! A stream carries frames in both directions ([`frame`]): this end's requests, interleaved with
-//! its responses to the peer's requests. The end that receives a request checks it against the
-//! connection's grants (the memory ranges that the peer may access) before accepting any payload.
-//! That end then reads the payload directly into the granted memory. Executed requests are
-//! acknowledged in order and in batches.
+//! A stream carries frames ([`frame`]) in both directions. Each end interleaves its own requests
+//! with its responses to the peer's requests.
 //!
-//! Limits: an incoming WRITE cannot be interrupted while `read(2)` fills the granted memory, so
-//! sealing (revoking) a grant may block for one system call. An unresponsive peer is detected only
-//! by the operation timeout or the kernel's keep-alive.
+//! A *grant* permits the peer to access a range of local memory. The end that receives a request
+//! checks it against the connection's grants before accepting any payload. It then reads the
+//! payload directly into the granted memory. Executed requests are acknowledged in order and in
+//! batches.
+//!
+//! Limitations: revoking a grant may block for one system call, because a `read(2)` into the
+//! granted memory cannot be interrupted. An unresponsive peer is detected only by the operation
+//! timeout or the kernel's keep-alive.
 //!
 //! If both ends agreed to encrypt, the frames are wrapped in encrypted records
 //! ([`crate::wire::stream`]). Encryption costs a copy at each end. A record's contents are used

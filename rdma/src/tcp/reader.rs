@@ -19,8 +19,8 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::timeout;
 
-/// Size of the read-ahead buffer: enough for a 4 KiB payload with its frame header, and for most
-/// messages.
+/// Size of the read-ahead buffer. It holds a 4 KiB payload with its frame header, and most messages
+/// fit too.
 const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Number of bytes to read before the task yields to the runtime.
 const BYTES_PER_YIELD: usize = 2 << 20;
@@ -29,9 +29,9 @@ const BYTES_PER_YIELD: usize = 2 << 20;
 const FRAME_COST_BYTES: usize = 8 << 10;
 /// Maximum number of executed requests per acknowledgement.
 const REQUESTS_PER_ACK_MAX: u64 = 16;
-/// Maximum bytes read and discarded after a failure. Closing a socket with unread data resets the
-/// connection, and the peer could then lose this end's last frame. Draining the socket first avoids
-/// the reset.
+/// Maximum number of bytes to read and discard after a failure. The socket is drained because
+/// closing it with unread data would reset the connection. The peer could then lose this end's last
+/// frame.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -339,8 +339,8 @@ impl<'a> Reader<'a> {
             .await
     }
 
-    /// Receives the response to a READ, which also completes all earlier operations. Operation
-    /// `sequence` must be an outstanding READ of `bytes` bytes.
+    /// Receives the response to a READ, and completes the READ and all earlier operations. Fails
+    /// unless operation `sequence` is an outstanding READ of `bytes` bytes.
     async fn receive_read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
         let protocol_violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
         let previous_sequence = sequence.checked_sub(1).ok_or_else(protocol_violation)?;
@@ -443,10 +443,11 @@ impl<'a> Reader<'a> {
         copied_bytes
     }
 
-    /// Acknowledges the executed requests. Then waits until the stream is readable, the connection
-    /// fails locally, or the grant of `incoming_write` is revoked.
+    /// Acknowledges the executed requests. Then waits until the stream is readable or the
+    /// connection fails locally.
     ///
-    /// `incoming_write` is the WRITE being received, if any, with its sequence number.
+    /// If a WRITE is being received, `incoming_write` holds its sequence number and state. The wait
+    /// then also ends if the WRITE's grant is revoked.
     async fn wait_readable(
         &mut self,
         incoming_write: Option<(u64, &IncomingWrite)>,

@@ -281,8 +281,8 @@ async fn grant_expiry_aborts_slow_write() {
     );
 }
 
-/// A peer that sends requests but never reads the responses cannot grow this end's queue of
-/// outgoing frames without bound, or keep the connection from shutting down.
+/// A peer sends requests, but never reads the responses. This end's queue of outgoing frames must
+/// stay bounded, and the connection must still shut down.
 #[tokio::test]
 async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();

@@ -42,8 +42,8 @@ struct OutboxState {
     encrypted_output: Option<EncryptedOutput>,
     /// The socket is full; the writer task resumes when it is writable.
     is_blocked: bool,
-    /// No more frames are accepted: the connection's final frame is queued, or the stream is
-    /// broken.
+    /// Set once the connection's final frame is queued, or the stream is broken. No more frames are
+    /// accepted after that.
     is_finished: bool,
     has_overflowed: bool,
 }
@@ -139,9 +139,9 @@ impl Outbox {
         state.is_finished = true;
     }
 
-    /// Waits until any socket write on another thread has finished and released the payloads that
-    /// it sent. Call this before completing an operation, because the peer's response can arrive
-    /// before that thread's `writev(2)` returns.
+    /// Waits until any socket write on another thread has finished and released its payloads. Call
+    /// this before completing an operation. The peer's response can arrive before the other
+    /// thread's `writev(2)` returns, while that thread still holds the operation's payload.
     pub(super) fn wait_for_concurrent_write(&self) {
         drop(self.state.lock());
     }
@@ -171,8 +171,8 @@ impl Outbox {
 }
 
 impl Outbox {
-    /// Continues writing after the socket was full. Called by the writer task. Returns true once
-    /// the queue is empty; other tasks may then write directly again.
+    /// Called by the writer task to continue writing after the socket was full. Returns true once
+    /// the queue is empty. Other tasks may then write directly again.
     fn resume_writing(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
         state.is_blocked = state.write(stream) == WriteProgress::Blocked;
@@ -285,9 +285,9 @@ impl OutboxState {
 /// last frame.
 pub(super) async fn run_writer(link: &TcpLink) {
     let outbox = &link.outbox;
-    // Loop until the final frame is queued. Testing the connection's error state instead would be a
-    // race: that state is set just before the final frame is queued, so this task could exit
-    // without sending the frame.
+    // Loop until the final frame is queued. Do not test the connection's error state instead. That
+    // state is set just before the final frame is queued, so this task could exit without sending
+    // the frame.
     while !outbox.is_finished() {
         outbox.writer_wakeup.notified().await;
         while !outbox.is_finished() && !outbox.resume_writing(&link.stream) {
@@ -297,7 +297,7 @@ pub(super) async fn run_writer(link: &TcpLink) {
             }
         }
     }
-    // If this times out, the peer is not reading; the remaining output is then discarded.
+    // If this times out, the peer is not reading, and the remaining output is discarded.
     let _ = timeout(LINGER_TIMEOUT.scaled(), send_remaining_frames(link)).await;
     outbox.state.lock().discard_output();
     // Fails only if the stream is already broken.

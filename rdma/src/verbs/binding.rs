@@ -89,9 +89,9 @@ impl WindowBinding {
     }
 }
 
-/// Increments the rkey's low eight bits, as libibverbs' ibv_inc_rkey() does. The application, not
-/// the device, chooses those bits, and must change them with each bind. The bits wrap around, so an
-/// rkey repeats every 256 binds.
+/// Increments the rkey's low eight bits, as libibverbs' ibv_inc_rkey() does. The application must
+/// choose a new value for those bits each time it binds the window. They wrap around, so an rkey
+/// repeats every 256 binds.
 fn next_rkey(rkey: u32) -> u32 {
     (rkey & !0xff) | (rkey.wrapping_add(1) & 0xff)
 }

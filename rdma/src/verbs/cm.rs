@@ -1,11 +1,11 @@
-//! RDMA connection management (CM). Each CM id has its own event channel, so that a connection
-//! waits for its own events without a dispatcher.
+//! Wrappers for the RDMA connection manager (CM). Each CM id has its own event channel, so that a
+//! connection waits for its own events without a dispatcher.
 //!
 //! Events are copied and acknowledged immediately, so no pointer to librdmacm's event data is held
 //! across an `.await`.
 //!
-//! Invariant: the queue pair is destroyed first (the `link` module ensures this), then its CM id,
-//! then the id's event channel.
+//! Invariant: the queue pair is destroyed first, then its CM id, then the id's event channel. The
+//! `link` module is responsible for the first step.
 
 use super::context::{Context, claim_devices_for_process};
 use super::ffi::set_non_blocking;
@@ -31,8 +31,8 @@ use tokio::io::unix::AsyncFd;
 
 /// Exponent of the default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
 const ACK_TIMEOUT_EXPONENT: u8 = 16;
-/// Upper limit on the ACK timeout exponent when timeouts are scaled up (see `TimeScale`): 4.096 µs
-/// × 2^20, or 4.3 s per attempt.
+/// Maximum ACK timeout exponent, which gives 4.096 µs × 2^20, or 4.3 s per attempt. It applies when
+/// `TimeScale` lengthens the process's timeouts.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
 pub(super) const TRANSPORT_RETRIES: u8 = 6;
@@ -90,8 +90,8 @@ impl Drop for EventChannel {
 pub(super) enum CmEvent {
     AddressResolved,
     RouteResolved,
-    /// A connection request. Its CM id uses the listener's event channel until
-    /// `CmEndpoint::from_request` migrates the id.
+    /// A connection request, with the `Greeting` from its private data. Its CM id uses the
+    /// listener's event channel until `CmEndpoint::from_request` migrates the id.
     Request(CmId, Option<Greeting>),
     /// The connection is established. On the connecting side, the event carries the peer's
     /// `Greeting`, decoded from the private data of its reply.
@@ -206,9 +206,10 @@ impl CmEndpoint {
     }
 
     /// Resolves the device and route to a peer, for the given traffic class (IP type of service).
-    /// The peer uses the same class, since it takes its route from the connection request (see
-    /// `cma_resolve_iboe_route` and `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet
-    /// manager maps the class to a service level.
+    /// On InfiniBand, the subnet manager maps the class to a service level.
+    ///
+    /// The peer uses the same class, since it takes its route from the connection request. See
+    /// `cma_resolve_iboe_route` and `cma_ib_new_conn_id` in Linux.
     pub(super) async fn resolve_address_and_route(
         &self,
         peer_address: SocketAddr,
@@ -241,7 +242,7 @@ impl CmEndpoint {
             .await
     }
 
-    /// Sets the local ACK timeout. Failure is only logged: an old kernel without this option keeps
+    /// Sets the local ACK timeout. Failure is only logged. An old kernel without this option keeps
     /// its own, longer default.
     pub(super) fn set_ack_timeout(&self) {
         self.set_option(OPTION_ACK_TIMEOUT, ack_timeout_exponent(), "ACK timeout");
@@ -274,8 +275,8 @@ impl CmEndpoint {
         }
     }
 
-    /// Starts connecting the id's queue pair, allowing `max_outstanding_reads` outstanding READs in each
-    /// direction. An `Established` or `Rejected` event follows.
+    /// Starts connecting the id's queue pair. Each direction allows up to `max_outstanding_reads`
+    /// READs in flight. An `Established` or `Rejected` event follows.
     pub(super) fn connect(&self, greeting: Greeting, max_outstanding_reads: u8) -> io::Result<()> {
         let private_data = greeting.encode();
         let mut parameters = connection_parameters(&private_data, max_outstanding_reads);
@@ -310,9 +311,9 @@ impl CmEndpoint {
     }
 }
 
-/// Returns the RDMA device and port that own a local IP address. On InfiniBand, IP addresses are
-/// not among the port's GIDs, so CM finds the port through its IPoIB interface (see
-/// `rdma_bind_addr(3)`).
+/// Returns the RDMA device and port that own a local IP address. This asks the CM, because the GIDs
+/// of an InfiniBand port contain no IP addresses. The CM finds such a port through its IPoIB
+/// interface (see `rdma_bind_addr(3)`).
 pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     claim_devices_for_process()?;
     let mut id = null_mut();

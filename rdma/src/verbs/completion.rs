@@ -1,11 +1,13 @@
-//! Completion queues, with one completion channel per core. A task on the device's NUMA node
-//! ([`super::threads`]) waits on each channel, and dispatches completions to their connections.
+//! Polls RDMA completion queues, and dispatches the completions to their connections.
 //!
-//! A caller that waits for a completion may also poll the queue directly (`poll_all`); a lock keeps
-//! completions in order. Once all its queues are empty, the task keeps polling them for
+//! Each core has one completion channel. A task on the device's NUMA node ([`super::threads`])
+//! waits on that channel. Once all its queues are empty, the task keeps polling them for
 //! `busy_poll_duration` before it sleeps.
 //!
-//! Invariant: each queue's completions are handled sequentially, in queue order.
+//! A caller that waits for a completion may also poll the queue directly (`poll_all`).
+//!
+//! Invariant: each queue's completions are handled one at a time, in queue order. A lock ensures
+//! this when several threads poll.
 
 use super::context::{Context, OpenDevice};
 use super::ffi::{CompletionChannel, CompletionQueue};
@@ -202,8 +204,8 @@ impl CompletionPoller {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
         // Drain the queue after arming it, since completions that arrived before it was armed raise
-        // no event. Poll the other queues too: their events are not read until this loop ends, which
-        // it may never do under load.
+        // no event. Poll the other queues too, because their events are not read until this loop
+        // ends. Under load, it may never end.
         let mut last_completion_at = Instant::now();
         loop {
             match self.poll_each_queue_once() {
@@ -217,7 +219,8 @@ impl CompletionPoller {
 
     /// Handles up to one batch of completions per queue, and returns how many it handled.
     fn poll_each_queue_once(&self) -> usize {
-        // The list is not locked while completion handlers run.
+        // Lock `queues` for each lookup only, so that it is not locked while completion handlers
+        // run.
         let queue_at = |index: usize| self.queues.lock().get(index).cloned();
         (0..)
             .map_while(queue_at)

@@ -38,8 +38,8 @@ pub(super) fn check_not_forked() -> Result<(), &'static str> {
     }
 }
 
-/// The libibverbs context of an open device. It does not keep the device open; its holder must
-/// ensure that, for example with an `OpenDevice`.
+/// The libibverbs context of an open device. It does not keep the device open. Its holder must do
+/// that, for example with an `OpenDevice`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Context(pub(super) NonNull<ibv_context>);
 

@@ -1,13 +1,13 @@
-//! The RDMA devices that a fabric `Domain` uses. On each device, the `Domain` has its own
-//! protection domain, one registration of its buffer pool, and registered buffers for SEND and RECV
-//! messages. Each message buffer is called a *slot*.
+//! The RDMA devices that a `Domain` uses. A `Domain` is a buffer pool and the connections that
+//! share it. On each device, it has its own protection domain and one registration of its pool. It
+//! also has registered buffers for SEND and RECV messages, which are called *slots*.
 //!
 //! The listen or connect address selects the device. If the host has a single device, the pool is
 //! registered when the `Domain` is opened. Otherwise it is registered with each device when that
 //! device is first used. Memory keys are specific to a device.
 //!
-//! Invariant: the pool's registration alone gives peers no access. A peer needs a *grant*: the
-//! permission to access one range of the pool (`link::window`).
+//! Invariant: the pool's registration alone gives peers no access. A peer needs a *grant*, which
+//! permits it to access one range of the pool (`link::window`).
 
 use super::completion::{CompletionHandlerTable, CompletionPoller, CqReservation};
 use super::context::{Context, OpenDevice, check_not_forked};
@@ -23,8 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of receive buffers per connection. A connection's send slots follow its receive slots in
-/// memory.
+/// Number of receive slots per connection. In memory, they come before its send slots.
 pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
 const MESSAGE_BYTES_PER_CONNECTION: usize =
@@ -53,8 +52,8 @@ pub(super) enum GrantMethod {
     /// A memory window on the pool's registration. The device enforces the window's bounds.
     Window,
     /// A memory window on a registration of exactly the granted range. Soft-RoCE needs this,
-    /// because it does not enforce a window's bounds. It checks the window's key, rights and queue
-    /// pair, but checks bounds only against the underlying registration.
+    /// because it checks a window's key, rights and queue pair, but not its bounds. It checks only
+    /// the bounds of the underlying registration.
     WindowOnRegion,
     /// A registration of exactly the granted range, for devices without memory windows. Every queue
     /// pair in the protection domain can use its key.
@@ -118,7 +117,7 @@ pub(super) fn device_numa_node(device_name: &str) -> Option<usize> {
             .join("device/numa_node"),
     )
     .ok()?;
-    // The file has -1 on hosts with a single node.
+    // On hosts with a single NUMA node, the file contains -1, which fails to parse.
     node_text.trim().parse().ok()
 }
 
@@ -153,8 +152,8 @@ pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool =
 /// it depends on, so that it is dropped first.
 pub(super) struct Device {
     open_device: OpenDevice,
-    /// Completion pollers, up to `pollers_max`. A new connection gets a new poller only if every
-    /// existing poller already has connections.
+    /// At most `pollers_max` pollers. A new connection gets a new poller only if every existing
+    /// poller already has connections.
     pollers: Mutex<Vec<Arc<CompletionPoller>>>,
     pollers_max: usize,
     cq_entries_max: u32,

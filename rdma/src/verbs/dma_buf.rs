@@ -43,8 +43,8 @@ pub(super) fn register(
         dma_buf.offset + start_offset as u64,
         dma_buf.file.as_raw_fd(),
     );
-    // SAFETY: the domain and descriptor are live. The kernel checks the range, and keeps the memory
-    // alive for as long as the region exists.
+    // SAFETY: the protection domain and the file descriptor are live. The kernel checks the range,
+    // and keeps the memory alive for as long as the region exists.
     unsafe {
         let region = register_fn(
             protection_domain.as_ptr(),

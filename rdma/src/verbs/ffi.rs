@@ -1,12 +1,12 @@
 //! RAII wrappers for libibverbs objects. Each frees its object on drop, and keeps the objects it
 //! depends on alive.
 //!
-//! The wrappers are thin: they only turn return codes into `io::Error`, and pointers into `Send`
+//! The wrappers are thin. They only turn return codes into `io::Error`, and pointers into `Send`
 //! types.
 //!
-//! Invariant: an object outlives everything that was created from it, through `Arc` or field order.
-//! For example, a completion queue outlives its queue pairs, and a protection domain outlives its
-//! regions and windows.
+//! Invariant: an object outlives everything that was created from it. For example, a completion
+//! queue outlives its queue pairs, and a protection domain outlives its regions and windows. An
+//! `Arc` or the order of struct fields ensures this.
 
 use super::context::{Context, OpenDevice};
 use super::return_code::check_return_code;
@@ -179,12 +179,11 @@ impl MemoryRegion {
     /// Like `register`, but with PCIe relaxed ordering, which lets the device write bytes in any
     /// order. Falls back to strict ordering on older kernels.
     ///
-    /// Relaxed ordering is safe because callers read the memory only after a completion. The
-    /// completion cannot overtake the data: relaxed ordering is an attribute of each PCIe write,
-    /// and the device writes the completion without that attribute.
+    /// Relaxed ordering is safe because callers read the memory only after a completion. The device
+    /// writes the completion with strict ordering, so the completion cannot overtake the data.
     ///
     /// # Safety
-    /// As for [`Region::register`].
+    /// As for [`MemoryRegion::register`].
     pub(super) unsafe fn register_with_relaxed_ordering(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
@@ -201,7 +200,7 @@ impl MemoryRegion {
     }
 
     /// # Safety
-    /// As for [`Region::register`].
+    /// As for [`MemoryRegion::register`].
     unsafe fn register_with_flags(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
@@ -280,8 +279,8 @@ impl Drop for MemoryRegion {
     }
 }
 
-/// A type 2 memory window. A work request binds it to part of a region, which the peer of that one
-/// queue pair can then access.
+/// A type 2 memory window. A work request on a queue pair binds the window to part of a region.
+/// Only the peer of that queue pair can then access that part.
 pub(super) struct MemoryWindow {
     window: NonNull<ibv_mw>,
     _domain: Arc<ProtectionDomain>,
@@ -360,8 +359,8 @@ impl CompletionChannel {
         Ok(channel)
     }
 
-    /// Consumes and acknowledges one event. Returns the `queue_number` of the completion queue that
-    /// raised it, or `None` if no event is pending.
+    /// Consumes and acknowledges one event. Returns the `queue_number` that was passed to
+    /// `CompletionQueue::create` for the queue that raised it, or `None` if no event is pending.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut queue_number) = (null_mut(), null_mut());
         // SAFETY: the channel is live. An event's queue cannot be destroyed until the event is

@@ -1,10 +1,9 @@
 //! Registers externally owned memory (`AdoptedMemory`) with an RDMA device.
 //!
-//! The first time that the memory is used with a device, all of it is registered in the same
-//! protection domain as the buffer pool. The registration allows only local access and the binding
-//! of memory windows, so by itself it gives peers no access. Some devices can limit a peer's access
-//! to a range only through a registration of exactly that range. [`super::link::window`] creates
-//! those registrations.
+//! The whole memory is registered when it is first used with a device, in the protection domain of
+//! the buffer pool. The registration allows only local access and the binding of memory windows, so
+//! by itself it gives peers no access. On some devices, giving a peer access to a range takes a
+//! second registration of exactly that range. [`super::link::window`] creates those.
 //!
 //! A failed registration is retried only after `REGISTRATION_RETRY_DELAY`. Otherwise a transfer
 //! would retry it for every chunk.
@@ -63,8 +62,8 @@ impl Device {
             (_, false) => Access::LocalReadAndWindows,
         };
         let iova = ADDRESS_BASE + adopted_memory.offset() as u64;
-        // SAFETY: the owner keeps the memory alive until `adopted_memory` is dropped, and
-        // `adopted_memory` drops its registrations first.
+        // SAFETY: `adopted_memory` keeps the memory alive, and drops its registrations before it
+        // releases the memory.
         let region = unsafe {
             MemoryRegion::register(
                 &self.protection_domain,

@@ -1,10 +1,11 @@
 //! One end of a verbs connection: queued operations, posted work requests and their completions.
 //!
 //! Each operation becomes one or more work requests, which wait in `data_queue` until the device's
-//! send queue has space. An operation that consumes one of the peer's posted receives (a SEND, or a
-//! WRITE with immediate data) also waits for a flow-control credit. There is no dedicated posting
-//! thread: an operation is posted by whichever thread unblocks it (`posting.rs`). See `inbound.rs`
-//! for receives and `lifecycle.rs` for teardown.
+//! send queue has space. A SEND, or a WRITE with immediate data, consumes one of the peer's posted
+//! receives. It therefore also waits for a flow-control credit, which stands for one such receive.
+//!
+//! There is no dedicated posting thread. Whichever thread unblocks an operation posts it
+//! (`posting.rs`). See `inbound.rs` for receives and `lifecycle.rs` for teardown.
 //!
 //! Operations can be posted together as a chain. Only the last work request of a chain is
 //! signalled. Its completion implies that the earlier requests have completed too, since a queue
@@ -48,8 +49,8 @@ use tokio::sync::Notify;
 
 /// Marks a work request id as that of a receive. The layout of an id is:
 ///
-/// - Bits 0 to 30: the index of a receive's message buffer, or the low bits of any other request's
-///   number.
+/// - Bits 0 to 30: for a receive, the index of its message buffer. For any other request, the low
+///   bits of the request's number.
 /// - Bit 31: this flag.
 /// - Bits 32 to 63: the connection number.
 const RECEIVE_FLAG: u32 = 1 << 31;
@@ -68,8 +69,8 @@ pub(crate) struct VerbsLink {
     pub(super) device_qp: DeviceQueuePair,
     pub(super) message_slots: MessageSlots,
     pub(super) cq_reservation: CqReservation,
-    /// Unbound memory windows, in the order in which they were freed. Each can be reused to grant
-    /// the peer access to a memory range.
+    /// Unbound memory windows, in the order in which they were freed. They are reused when the peer
+    /// is next granted access to a memory range.
     free_windows: Mutex<VecDeque<MemoryWindow>>,
     /// The connection's endpoint in the RDMA connection manager. Must be dropped after `device_qp`,
     /// which depends on it.
@@ -276,8 +277,8 @@ impl VerbsLink {
     }
 
     /// Discards the work requests that have not been posted yet. If `bye` is given, queues it as
-    /// the connection's final message. Holds `failed_operations` until teardown, because the device
-    /// may still access their memory.
+    /// the connection's final message. Keeps `failed_operations` alive until teardown, because the
+    /// device may still access their memory.
     pub(super) fn start_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.data_queue.clear();

@@ -1,15 +1,19 @@
-//! Wire format of SENDs and of the connection manager's private data. Encoding and decoding only,
-//! without I/O.
+//! Wire format of RDMA SENDs, and of the greeting that two ends exchange through the connection
+//! manager. This module does no I/O.
 //!
 //! ```text
-//! SEND header, 8 bytes   0 kind   1 flags (bit 0: last fragment)   2..4 returned credits   4..8 code (bye)   then payload
-//! greeting, 12 bytes     0..4 "10-4"   4 version   5 greeting length   6..8 receives   8..12 zero
+//! SEND header, 8 bytes   0 kind   1 flags (bit 0: last fragment)   2..4 returned credits   4..8
+//! error code   then payload
+//! greeting, 12 bytes     0..4 "10-4"   4 version   5 greeting length   6..8 initial credits
+//! 8..12 zero
 //! ```
 //!
 //! Integers are little-endian. A message longer than `FRAGMENT_BYTES` is sent as consecutive
-//! fragments. Each fragment and each WRITE with immediate data consumes one of the peer's posted
-//! receives, and so needs one flow-control credit. Credit returns and the `Bye` need no credit,
-//! because the peer posts extra receives for them.
+//! fragments.
+//!
+//! Each fragment consumes one of the peer's posted receives, and so needs one flow-control credit.
+//! The same holds for each WRITE with immediate data. No credit is needed to return credits or to
+//! send the connection's final message (`Bye`), because the peer posts extra receives for those.
 
 use crate::OperationError;
 
@@ -23,15 +27,13 @@ pub(super) const GREETING_BYTES: usize = 12;
 
 const GREETING_MAGIC: [u8; 4] = *b"10-4";
 const GREETING_VERSION: u8 = 1;
-/// Set in the error code of a `Bye` (the connection's final message) if its recipient posted the
-/// failed operation.
+/// Set in the error code of a `Bye` if the failed operation was posted by the `Bye`'s recipient.
 const RECIPIENT_OPERATION_FLAG: u32 = 0x100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Header {
     pub(super) kind: Kind,
-    /// Flow-control credits returned to the peer: the number of receives that the sender has
-    /// reposted since it last returned credits.
+    /// Number of receives that the sender has reposted since it last returned credits.
     pub(super) credits: u16,
 }
 
@@ -50,8 +52,8 @@ pub(super) enum Kind {
 pub(super) enum Bye {
     /// Orderly shutdown.
     Closed,
-    /// An operation that the `Bye`'s sender posted has failed in a way that the device cannot
-    /// detect, such as a timeout while waiting for a credit.
+    /// An operation of the `Bye`'s sender failed in a way that the device cannot detect. For
+    /// example, it timed out while waiting for a credit.
     SenderError(OperationError),
     /// The `Bye`'s sender rejected an operation that the recipient posted.
     ReceiverError(OperationError),

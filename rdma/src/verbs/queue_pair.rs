@@ -28,8 +28,8 @@ pub(super) const CONTROL_REQUESTS_MAX: usize = 64;
 /// Maximum number of outstanding completions per connection.
 pub(super) const COMPLETIONS_MAX: u32 =
     (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX + RECEIVE_SLOTS) as u32;
-/// SENDs up to this length, including the header, are copied into the work request (sent inline),
-/// and need no registered buffer.
+/// SENDs up to this length, including the header, are sent inline. Their bytes are copied into the
+/// work request, so they need no registered buffer.
 pub(super) const INLINE_SEND_BYTES_MAX: usize = 64;
 
 pub(super) struct WorkRequest {
@@ -138,8 +138,8 @@ impl DeviceQueuePair {
         let Some(pointers) = pointers.as_ref() else {
             return Err(0);
         };
-        // SAFETY: the queue pair is live. Until a request completes, its memory is kept alive by
-        // its pending operation or by the connection's message buffers.
+        // SAFETY: the queue pair is live. A request's memory belongs to a pending operation or to
+        // the connection's message buffers, which keep it alive until the request completes.
         unsafe { post_work_requests(pointers.qp, requests) }
     }
 
@@ -219,8 +219,8 @@ impl DeviceQueuePair {
         attributes.ah_attr.grh.traffic_class
     }
 
-    /// Destroys the queue pair; idempotent. After this returns, the device accesses no more memory
-    /// for this queue pair.
+    /// Destroys the queue pair, unless that was already done. After this returns, the device
+    /// accesses no more memory for this queue pair.
     pub(super) fn destroy(&self) {
         if let Some(pointers) = self.0.write().take() {
             // SAFETY: the id is live, and its queue pair is destroyed only here.
@@ -241,8 +241,8 @@ pub(super) unsafe fn post_work_requests(
     let mut sges: Vec<ibv_sge> = requests.iter().map(to_sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
     for (request, sge) in requests.iter().zip(&mut sges) {
-        // SAFETY: the memory window and the region of a bind request stay alive until the request
-        // is executed, flushed or cancelled (see `link::window`).
+        // SAFETY: a bind request's memory window and region stay alive until the request is
+        // executed, flushed or cancelled. See `link::window`.
         chain.push(unsafe { to_send_wr(request, sge) });
     }
     let chain_head = chain.as_mut_ptr();

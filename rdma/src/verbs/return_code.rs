@@ -3,8 +3,8 @@
 use std::ffi::c_int;
 use std::io;
 
-/// Converts a return code to a `Result`. `ibv_*` functions return the error number, while `rdma_*`
-/// functions return -1 and set `errno`; both conventions are handled.
+/// Converts a return code of either library to a `Result`. `ibv_*` functions return the error
+/// number. `rdma_*` functions return -1 and set `errno`.
 pub(super) fn check_return_code(code: c_int) -> io::Result<()> {
     match code {
         0 => Ok(()),

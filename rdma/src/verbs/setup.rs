@@ -1,5 +1,10 @@
-//! Connection setup: connects through the connection manager, authenticates with the cluster key
-//! over the new queue pair, and exchanges `Setup` messages.
+//! Sets up an RDMA connection, which the code calls a link, in three steps:
+//!
+//! 1. The connection manager (CM) connects a queue pair. Each end announces its initial
+//!    flow-control credits in a `Greeting`.
+//! 2. The two ends authenticate each other with the cluster key, over the new queue pair.
+//! 3. They exchange `Setup` messages, which negotiate encryption and carry the application's
+//!    private data.
 
 use super::cm::{CmEndpoint, CmEvent};
 use super::context::OpenDevice;
@@ -40,7 +45,7 @@ impl PendingConnection {
         }
     }
 
-    /// Completes the setup after the peer's `Setup` has arrived, and returns the established link.
+    /// Completes the setup. Call this after the peer's `Setup` message has arrived.
     fn finish(
         mut self,
         peer_private_data: Vec<u8>,
@@ -148,15 +153,15 @@ pub(crate) async fn connect(
 /// Listens for RDMA connections until dropped.
 pub(crate) struct VerbsListener {
     devices: Arc<DeviceSet>,
-    /// `None` from the removal of the listener's RDMA device until `try_rebind` succeeds.
+    /// Set to `None` when the RDMA device is removed, until `try_rebind` succeeds.
     cm_endpoint: Option<CmEndpoint>,
     address: SocketAddr,
     backlog: usize,
 }
 
 impl VerbsListener {
-    /// Starts listening. First registers the buffer pool's memory with the RDMA device that has
-    /// this address, so that no peer waits for the registration.
+    /// Starts listening. Before that, registers the buffer pool with the RDMA device that owns
+    /// `bind_address`, so that no peer has to wait for the registration.
     pub(crate) fn bind(
         devices: Arc<DeviceSet>,
         bind_address: SocketAddr,
@@ -216,12 +221,13 @@ impl VerbsListener {
         }
     }
 
-    /// Waits `REBIND_INTERVAL`, then tries to listen again after the device was removed. A removal
-    /// is often temporary: when a NIC recovers from an error or is reconfigured, its driver removes
-    /// the device and adds a new one.
+    /// Waits `REBIND_INTERVAL`, then tries to listen again after the device was removed.
+    ///
+    /// A removal is often temporary. When a NIC recovers from an error or is reconfigured, its
+    /// driver removes the device and adds a new one.
     async fn try_rebind(&mut self) {
         sleep(REBIND_INTERVAL).await;
-        // Make the library rescan devices and close the removed ones. Soft-RoCE cannot add a new
+        // Make librdmacm rescan the devices and close the removed ones. Soft-RoCE cannot add a new
         // device until the removed one is closed.
         drop(OpenDevice::open_all());
         match Self::bind(self.devices.clone(), self.address, self.backlog) {

@@ -1,8 +1,8 @@
-//! Threads that poll a NIC's completions. They run on the NIC's NUMA node, because that node's
-//! caches hold the data that the NIC has just written.
+//! Threads that poll a NIC's completion queues. They run on the NIC's NUMA node, whose CPU caches
+//! hold the data that the NIC has just written.
 //!
-//! Each NUMA node with a NIC in use gets a tokio runtime for the lifetime of the process. No
-//! runtime is created if the process is restricted to one NUMA node.
+//! Each NUMA node with an active NIC gets its own tokio runtime, which lives as long as the
+//! process. No runtime is created if the process is restricted to one NUMA node.
 
 use crate::numa::NumaTopology;
 use parking_lot::Mutex;

@@ -1,6 +1,7 @@
-//! Keys derived from a connection's shared secret. They encrypt the payloads of one-sided WRITEs,
-//! and streams to legacy peers that do not use TLS. Each unit that is encrypted with its own nonce
-//! is called a *record*.
+//! Keys derived from a connection's shared secret. They encrypt the payloads of one-sided WRITEs.
+//! They also encrypt the byte streams to legacy peers, which do not use TLS.
+//!
+//! A *record* is a piece of data that is encrypted with its own nonce.
 
 use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::error::Unspecified;
@@ -60,8 +61,8 @@ impl RecordKeys {
         Arc::new(LessSafeKey::new(UnboundKey::from(key)))
     }
 
-    /// Returns the key and nonce for the next record. The nonce is the record number, which is
-    /// never reused: the 64-bit counter cannot wrap in practice.
+    /// Returns the key and nonce for the next record, and advances the record number. The nonce is
+    /// the record number. It is never reused, because the 64-bit counter cannot wrap in practice.
     pub(crate) fn next_key_and_nonce(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
         if self.next_record_number > 0 && self.next_record_number.is_multiple_of(RECORDS_PER_KEY) {
             let next_secret = self.secret.expand(&[b"next"], HKDF_SHA256);

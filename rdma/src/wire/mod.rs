@@ -4,8 +4,9 @@
 //! both ends reach the same decision on whether to encrypt. Without the cluster key, a man in the
 //! middle can neither downgrade the connection to plain text nor read encrypted traffic.
 //!
-//! The encryption keys come from [`tls`], or from [`legacy`] if the peer does not speak TLS. The
-//! keys encrypt either a TCP [`stream`] or the [`payload`] of one-sided writes.
+//! The encryption keys come from [`tls`], or from [`legacy`] if the peer does not speak TLS. A TCP
+//! connection is encrypted as a [`stream`]. Shared-memory and RDMA connections encrypt each
+//! [`payload`] separately.
 
 pub(crate) mod keys;
 pub(crate) mod legacy;
@@ -74,9 +75,8 @@ impl EncryptionOffer {
         })
     }
 
-    /// Returns this end's offer for a connection with direct memory access (`shm` or `verbs`). With
-    /// `Auto`, the offer is only `Supported`, because encrypting would remove the speed advantage
-    /// of these transports.
+    /// Returns this end's offer for a shared-memory or RDMA connection. With `Auto`, the offer is
+    /// only `Supported`, because encrypting would remove the speed advantage of these transports.
     pub(crate) fn for_direct_memory_access(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -85,8 +85,8 @@ impl EncryptionOffer {
         }
     }
 
-    /// Returns whether the connection must be encrypted. The function is symmetric in the two
-    /// offers, so both ends get the same result.
+    /// Returns whether the connection must be encrypted. Both ends get the same result, because the
+    /// order of the two offers does not matter.
     pub fn negotiate(self, peer_offer: Self) -> Result<bool, PlainTextRejected> {
         match (self.min(peer_offer), self.max(peer_offer)) {
             (Self::PlainText, Self::Required) => Err(PlainTextRejected),

@@ -73,7 +73,7 @@ pub(crate) enum MessageBody {
 
 /// A received WRITE that has not been decrypted yet.
 pub(crate) struct EncryptedWrite {
-    /// Offset of the written data within the grant, the memory range that the peer may write to.
+    /// Offset of the written data within the grant.
     pub(crate) offset: usize,
     bytes: usize,
     tag: [u8; TAG_BYTES],
@@ -118,12 +118,12 @@ pub(crate) struct PayloadCipher {
     incoming: Mutex<DirectionKeys>,
 }
 
-/// Encrypts operations that are posted together. Holds the lock on the outgoing keys. Keep the
-/// guard until the operations are posted, so that nonces are assigned in posting order.
+/// Holds the lock on the outgoing keys while a batch of operations is encrypted. Keep the guard
+/// until the operations are posted, so that nonces are assigned in posting order.
 pub(crate) struct EncryptGuard<'a>(parking_lot::MutexGuard<'a, DirectionKeys>);
 
 impl PayloadCipher {
-    /// Derives the cipher for a connection with direct memory access (`shm` or `verbs`).
+    /// Derives the keys for both directions from the connection's shared secret.
     pub(crate) fn derive(secret: &SharedSecret, is_initiator: bool) -> Result<Self, Unspecified> {
         let initiator_keys = (
             secret.derive_keys("initiator to acceptor")?,

@@ -8,9 +8,10 @@ use super::tls::{self, TlsSession};
 use aws_lc_rs::error::Unspecified;
 use std::io;
 
-/// The ciphers for both directions of an encrypted stream. `channel_binding` is a value unique to
-/// this stream. Clients include it in their login messages, so that a login cannot be replayed on
-/// another stream.
+/// The ciphers for both directions of an encrypted stream.
+///
+/// `channel_binding` is a value unique to this stream. Clients include it in their login messages,
+/// so that a login cannot be replayed on another stream.
 pub(crate) struct StreamCiphers {
     pub(crate) sealer: Sealer,
     pub(crate) opener: Opener,
@@ -87,8 +88,8 @@ impl Opener {
     /// Passes the next authenticated plaintext to `consume`, which returns how many of the bytes it
     /// used. Returns that number, or 0 at the end of the stream.
     ///
-    /// `receive` reads ciphertext from the stream; any error that it returns is passed on. After
-    /// `WouldBlock` the call can be repeated. A record that was modified in transit fails with
+    /// Calls `receive` to read ciphertext from the stream, and propagates its errors. After
+    /// `WouldBlock`, the call can be retried. A record that was modified in transit fails with
     /// `InvalidData`.
     pub fn read_with(
         &mut self,

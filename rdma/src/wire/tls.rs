@@ -37,15 +37,15 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-tenfour-v1";
 const TLS_RECORD_HEADER_BYTES: usize = 5;
 /// Maximum plain-text length of a record.
 const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
-/// Size of one read from the stream: eight full TLS records, each with 22 bytes of overhead. rustls
-/// itself would read only 4 KiB per system call.
+/// Size of one read from the stream. It fits eight full TLS records, each with 22 bytes of
+/// overhead. rustls itself would read only 4 KiB per system call.
 const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES_MAX + 22);
 
 /// A TLS session whose peer has been authenticated by its confirmation.
 pub(crate) struct TlsSession {
     connection: Connection,
-    /// The secret exported from the TLS session. The keys for one-sided writes are derived from it,
-    /// and so is the channel binding that ties client logins to this connection.
+    /// The secret exported from the TLS session. The keys for one-sided WRITEs are derived from it.
+    /// So is the channel binding, which ties client logins to this connection.
     pub(crate) secret: SharedSecret,
 }
 
@@ -177,7 +177,8 @@ fn feed_records(connection: &mut Connection, mut records: &[u8]) -> io::Result<u
 pub(crate) struct TlsSealer(Arc<Mutex<Connection>>);
 
 impl TlsSealer {
-    /// See [`super::stream::Sealer::seal`]. Also appends any key updates that rustls has queued.
+    /// See [`super::stream::Sealer::seal`]. Also appends to `out` any TLS key update messages that
+    /// rustls has queued.
     pub(crate) fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
@@ -202,9 +203,9 @@ impl TlsSealer {
                 break;
             }
             let mut connection = self.0.lock();
-            // This write fails only after a fatal TLS error, which the decrypting half (`TlsOpener`)
-            // has already reported. The data is then discarded, as on a broken socket, and `out`
-            // receives only the TLS alert.
+            // This write fails only after a fatal TLS error, which `TlsOpener` has already
+            // reported. The data is then discarded, as on a broken socket. Only the TLS alert is
+            // appended to `out`.
             let _ = connection.writer().write_vectored(&record_slices);
             take_pending_records(&mut connection, out);
             consumed_bytes += PLAINTEXT_BYTES_MAX - remaining_capacity;
@@ -297,8 +298,8 @@ fn server_connection() -> Result<Connection, rustls::Error> {
     Ok(ServerConnection::new(Arc::new(config))?.into())
 }
 
-/// Generates an Ed25519 key. Ed25519 signatures have a fixed length, so handshake messages have the
-/// same size in every run, which the deterministic simulator needs.
+/// Generates an Ed25519 key. Its signatures have a fixed length, so the handshake messages have the
+/// same size in every run. The deterministic simulator relies on that.
 fn generate_ephemeral_key() -> Option<CertifiedKey> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).ok()?;

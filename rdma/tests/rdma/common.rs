@@ -45,9 +45,10 @@ pub const LONG_GRANT_TTL: Duration = Duration::from_secs(600);
 /// Timeout for any test step, before scaling by `slowdown_factor`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, 8 in the emulated VM of
-/// `tools/with-rxe`, or else 1. The first call also scales the transport's own timeouts by this
-/// factor.
+/// Returns how much slower than normal this machine is. The factor is `TENFOUR_TEST_SLOWNESS` if
+/// that is set. Otherwise it is 8 in the emulated VM of `tools/with-rxe`, and 1 elsewhere.
+///
+/// The first call also scales the transport's own timeouts by this factor.
 pub fn slowdown_factor() -> u32 {
     static SLOWDOWN_FACTOR: OnceLock<u32> = OnceLock::new();
     *SLOWDOWN_FACTOR.get_or_init(|| {

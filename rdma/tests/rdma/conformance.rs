@@ -548,9 +548,9 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
     assert_eq!(result, Err(OperationError::RemoteAccess));
 }
 
-/// Writes 20 times as much data as the pool holds (less on slow machines). The test awaits no
-/// completions and receives no messages, so the pool itself must reclaim the buffers of finished
-/// writes.
+/// Writes 20 times as much data as the pool holds, or less on slow machines. The test neither
+/// awaits completions nor receives messages, so the pool itself must reclaim the buffers of
+/// finished writes.
 async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;

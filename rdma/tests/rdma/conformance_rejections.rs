@@ -47,7 +47,7 @@ impl ConnectedPair {
         Self { client, server }
     }
 
-    /// Asserts that both ends are permanently in the error state after a remote access error.
+    /// Asserts that a remote access error has left both ends permanently in the error state.
     async fn assert_failed_with_remote_access_error(&self, fabric: &TestFabric) {
         self.client.closed().await;
         self.server.closed().await;
@@ -242,7 +242,7 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
             "WRITE with {label}"
         );
     }
-    // A READ of a write grant and a WRITE to a sealed grant must also fail.
+    // Reading from a write grant must also fail, and so must writing to a sealed grant.
     let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
     let grant = pair
@@ -377,7 +377,7 @@ async fn random_keys_are_rejected(provider: Provider) {
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let mut accepted_count = 0;
     // On verbs, generate 32-bit keys, because RDMA devices check only 32 bits. Also make fewer
-    // attempts: each one needs a new connection, which is slow to set up on verbs.
+    // attempts, because each needs a new connection and verbs connections are slow to set up.
     let (attempt_count, key_mask) = if provider == Provider::Verbs {
         (500, u64::from(u32::MAX))
     } else {
@@ -461,8 +461,8 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
     panic!("a failed operation never released its source buffer");
 }
 
-/// Drops grants at varying moments during a burst of writes. Once the memory has a new owner, no
-/// late WRITE may change it.
+/// Drops or seals a grant at varying moments during a burst of WRITEs, then allocates its memory
+/// again. No late WRITE may change the new buffer.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[0xbb; 256 << 10]);
@@ -588,8 +588,8 @@ async fn send_to_stalled_receiver_fails_with_receiver_not_ready(provider: Provid
             assert!(sent_count < 10_000, "the receive queue should be bounded");
         };
         assert_eq!(error, OperationError::ReceiverNotReady);
-        // Either end may time out first. That end reports the error to the other, so the server's
-        // end closes in both cases.
+        // Either end may time out first, and then reports the error to the other. The server's end
+        // closes in both cases.
         server.closed().await;
         assert_eq!(
             server.error(),

@@ -10,8 +10,8 @@ mod verbs {
     use std::time::Duration;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenEndpoint, Provider};
 
-    /// Counts the process's RDMA event file descriptors: one per completion channel, plus one for
-    /// the open device's asynchronous events.
+    /// Counts the process's RDMA event file descriptors. There is one per completion channel, plus
+    /// one for the open device's asynchronous events.
     fn count_rdma_event_fds() -> usize {
         let fd_entries = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let fd_targets = fd_entries.filter_map(|fd_entry| std::fs::read_link(fd_entry.path()).ok());
@@ -59,8 +59,8 @@ mod verbs {
         );
     }
 
-    /// A domain registers its one buffer pool with both devices. Clients spread their connections
-    /// over the devices, and avoid a device whose port is down.
+    /// The server's domain registers its single buffer pool with both devices. Clients spread their
+    /// connections over the devices, and avoid a device whose port is down.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn two_devices_serve_one_domain() {

@@ -17,10 +17,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Bytes that the client sends before its first TLS record: the first handshake message (48), the
-/// proof that it knows the cluster key (32), and the `Setup` message (128).
+/// Length of the preamble, which is everything that the client sends before its first TLS record:
+///
+/// - its first handshake message (48 bytes);
+/// - its proof that it knows the cluster key (32 bytes);
+/// - its `Setup` message (128 bytes).
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
-/// Offset of the client's `EncryptionOffer` byte in the preamble. The byte is part of the `Setup`
+/// Offset within the preamble of the client's `EncryptionOffer`, a one-byte field of the `Setup`
 /// message.
 const ENCRYPTION_OFFER_OFFSET: usize = 48 + 32 + 59;
 
@@ -63,7 +66,8 @@ impl DomainPair {
         address
     }
 
-    /// Connects to `server_address`, and returns the client's end and the server's end.
+    /// Connects to `address`, which is the server or a proxy for it. Returns the client's end and
+    /// the server's end.
     async fn connect(
         &mut self,
         address: SocketAddr,
@@ -198,8 +202,8 @@ enum Attack {
     Downgrade,
 }
 
-/// Starts a proxy that applies `attack` to the client's third record after the TLS handshake, and
-/// forwards everything else unchanged.
+/// Starts a proxy that tampers with the client's third record after the TLS handshake, and forwards
+/// everything else unchanged.
 async fn start_tampering_proxy(server_address: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy_address = listener.local_addr().unwrap();
@@ -227,8 +231,8 @@ async fn start_tampering_proxy(server_address: SocketAddr, attack: Attack) -> So
             server_writer.write_all(&preamble[range]).await.unwrap();
         }
         let mut delayed_record = Vec::new();
-        // Records -4 to -1 are the handshake: ClientHello, ChangeCipherSpec, Finished, and the
-        // confirmation (a MAC that authenticates the client's end of the TLS session).
+        // Records -4 to -1 set up the session. They are ClientHello, ChangeCipherSpec, Finished,
+        // and a MAC that authenticates the client.
         for record_number in -4.. {
             let mut record = vec![0; 5];
             if client_reader.read_exact(&mut record).await.is_err() {
@@ -326,9 +330,9 @@ async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
     assert!(!matches!(error, ConnectError::Rejected), "{error}");
 }
 
-/// On providers with direct memory access (shared memory and RDMA verbs), a WRITE leaves ciphertext
-/// in the receiver's memory. The receiver decrypts it when it *seals* the grant, that is, when it
-/// revokes the sender's write access.
+/// Over shared memory and RDMA verbs, a WRITE leaves ciphertext in the memory that the receiver has
+/// granted. The receiver decrypts it when it *seals* the grant, which also revokes the sender's
+/// write access.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let (cluster_key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open_domain = |encryption| {

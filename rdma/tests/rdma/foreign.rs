@@ -1,7 +1,7 @@
-//! Tests of `ForeignDomain`, which serves third-party RDMA clients through queue pairs that are
-//! connected without the RDMA connection manager. They cover transfers, rejected accesses and
-//! resource cleanup.
-// Without the verbs feature, the values dropped here hold no resources.
+//! Tests of `ForeignDomain`, which serves third-party RDMA clients. Its queue pairs are connected
+//! without the RDMA connection manager. The tests cover transfers, rejected accesses and resource
+//! cleanup.
+// `drop` has no effect on these tests' values when the `verbs` feature is off.
 #![allow(clippy::drop_non_drop)]
 
 use crate::common::{pseudorandom_bytes, slowdown_factor, wait_until, with_step_timeout};

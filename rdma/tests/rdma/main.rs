@@ -1,5 +1,5 @@
-//! Integration tests of the fabric (this crate's RDMA-style transport), run on every provider:
-//! shared memory, TCP and verbs.
+//! Integration tests of this crate's RDMA-style transport, which is called the fabric. They run on
+//! each of its providers: shared memory, TCP and RDMA verbs.
 #![allow(clippy::unwrap_used)] // Test helpers may panic too.
 
 #[macro_use]

@@ -87,8 +87,8 @@ impl Drop for ParentProcess {
     }
 }
 
-/// Not a real test: the entry point of the peer process. Returns immediately unless `PEER_ENV_VAR`
-/// is set.
+/// The entry point of the peer process, rather than a real test. Returns immediately unless
+/// `PEER_ENV_VAR` is set.
 #[test]
 fn peer() {
     let Ok(peer_spec) = std::env::var(PEER_ENV_VAR) else {
@@ -135,8 +135,8 @@ fn decode_remote_range(bytes: &[u8]) -> Remote {
     }
 }
 
-/// Grants the parent 1 MiB for writing and one page for reading, sends the parent both grants, and
-/// waits until the connection closes or this process is killed.
+/// Grants the parent 1 MiB for writing and one page for reading, and sends it both remote ranges.
+/// Then waits until the connection closes or this process is killed.
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let buffer = domain.pool().lease(1 << 20).await.unwrap();
     let write_grant = connection
@@ -373,7 +373,8 @@ async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
         client.send(Bytes::from_static(b"hello")).await.unwrap();
         drop(server);
     }
-    // Allow for connections that are still closing, and for those of other tests.
+    // The margin of 100 allows for connections that are still closing, and for those of other
+    // tests.
     wait_until("the connections' file descriptors are closed", || {
         count_open_files() < baseline_open_files + 100
     })

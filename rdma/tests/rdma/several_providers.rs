@@ -90,7 +90,7 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
             assert_eq!(&grant.seal().await[..], &data[..]);
             connections.push((client_end, server_end));
         }
-        // A grant (permission to access a buffer) is valid only on the connection that issued it,
+        // A grant lets the peer access a buffer. It is valid only on the connection that issued it,
         // even if another connection uses the same pool.
         let [(_, shm_server_end), (tcp_client_end, _), ..] = &connections[..] else {
             panic!("expected at least two connections")

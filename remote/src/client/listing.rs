@@ -1,4 +1,4 @@
-//! Listings of a remote bucket's objects and versions.
+//! Lists the objects and versions of a bucket in another S3 store (a remote).
 
 use super::{Method, RemoteClient, RemoteError, invalid_response};
 use std::cmp::Reverse;
@@ -21,15 +21,16 @@ pub struct ListQuery {
     /// The previous page's [`Listing::continuation_params`]. If it is not empty, `after` is ignored.
     pub continuation_params: Vec<(&'static str, String)>,
     pub limit: u32,
-    /// Whether to send `IMPORT_HEADER`. A remote tenfour cluster rejects a listing with this header
-    /// while it is itself still importing the listed bucket.
+    /// Whether to send `IMPORT_HEADER`, which says that we are listing the bucket in order to
+    /// import it. If the remote is a tenfour cluster that is itself still importing that bucket, it
+    /// rejects the request.
     pub is_for_import: bool,
 }
 
 /// One page of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
-    /// In key order, with each key's newest version first.
+    /// Sorted by key, with each key's newest version first.
     pub versions: Vec<ListedVersion>,
     pub prefixes: Vec<String>,
     /// The query parameters that request the next page; empty on the last page.

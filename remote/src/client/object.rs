@@ -1,4 +1,4 @@
-//! The metadata of a remote object.
+//! Reads the metadata and tags of an object in another S3 store.
 
 use super::{Method, RemoteClient, RemoteError, Response, invalid_response};
 use base64::Engine as _;
@@ -43,8 +43,8 @@ impl ObjectHead {
                 value = encoded_words::decode(&value).into_owned();
             }
             let header = (name.to_owned(), value);
-            // Drop an unknown storage class, such as a MinIO tier, so that the object gets the
-            // default class.
+            // Drop an unknown storage class, such as the name of a MinIO tier. The object then gets
+            // the default class.
             if name != STORAGE_CLASS_HEADER
                 || attributes::parse_attributes(&Headers(vec![header.clone()])).is_ok()
             {
@@ -74,8 +74,8 @@ impl ObjectHead {
     }
 }
 
-/// Parses a checksum header: a base64 value, followed by `-` and the part count if the checksum is
-/// composite.
+/// Parses the value of a checksum header, which is in base64. A composite (multipart) checksum also
+/// has the suffix `-` and the part count.
 fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
     let (encoded_value, part_count) = match text.split_once('-') {
         Some((encoded_value, part_count_text)) => {

@@ -1,5 +1,5 @@
-//! Updates the tags and Object Lock settings of versions that were already imported, if they have
-//! since changed at the source.
+//! Updates the tags and Object Lock settings of imported versions. This is needed if they changed
+//! at the import's source bucket after the version was copied.
 
 use super::copy::{SourceObject, validated_headers};
 use super::history::SourceVersion;
@@ -11,8 +11,8 @@ use tenfour_ops::transfer::AuthorizedBucket;
 use tenfour_types::{Attributes, ObjectKey};
 
 impl Import {
-    /// Gives an imported version the source's current tags and Object Lock settings, unless a
-    /// client has changed them locally.
+    /// Copies the source's current tags and Object Lock settings to an imported version. Does
+    /// nothing if a client has changed them locally.
     pub(super) async fn update_attributes(
         &self,
         key: &ObjectKey,

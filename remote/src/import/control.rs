@@ -1,7 +1,11 @@
-//! Starts and ends bucket imports, and stores their progress.
+//! Starts and ends bucket imports, and stores their progress. An import copies a bucket from
+//! another S3 store (the source), in a background job and on demand for client requests.
 //!
 //! An import tombstone marks a key that was deleted locally, so that the key is not copied from the
 //! source again.
+//!
+//! Two named documents in the bucket's settings control an import. It runs while `IMPORT_DOCUMENT`
+//! exists. Deletions leave tombstones while `TOMBSTONES_DOCUMENT` exists.
 
 use super::copy::JOB_HEADER;
 use super::{CleanupAccess, Import};
@@ -21,8 +25,7 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, Object
 /// Maximum number of attempts to remove tombstones. Each concurrent change to the cluster
 /// configuration forces another attempt.
 const CLEAR_TOMBSTONES_ATTEMPTS_MAX: usize = 100;
-/// A client's request can trigger a copy from the source. If that copy's multipart upload reaches
-/// this age, it counts as abandoned.
+/// Age at which the multipart upload of an on-demand copy counts as abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Selects which of the import's multipart uploads to abort.
@@ -30,8 +33,8 @@ const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 pub(super) enum UploadSelection {
     All,
     /// The uploads left by earlier runs of the background job, and any upload older than
-    /// `ABANDONED_AFTER_MS`. The remaining uploads were triggered by client requests, and may still
-    /// be in progress on another gateway.
+    /// `ABANDONED_AFTER_MS`. More recent uploads of on-demand copies are kept, because they may
+    /// still be in progress on another gateway.
     Abandoned,
 }
 
@@ -122,8 +125,8 @@ pub async fn disable_tombstones(
     clear_tombstones(metadata, bucket_id).await
 }
 
-/// Removes a bucket's tombstones and import progress. Does nothing while the bucket has the setting
-/// `TOMBSTONES_DOCUMENT`.
+/// Removes a bucket's tombstones and import progress. Does nothing while the bucket's
+/// `TOMBSTONES_DOCUMENT` exists.
 pub async fn clear_tombstones(metadata: &Metadata, bucket_id: BucketId) -> Result<(), OpError> {
     'attempts: for _ in 0..CLEAR_TOMBSTONES_ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
@@ -159,7 +162,7 @@ impl Import {
     /// gateway when this returns.
     pub async fn start(&self) -> Result<(), OpError> {
         let (backend, bucket_id) = (&*self.backend, self.bucket.id);
-        // A crash may have left the tombstones of a finished import.
+        // Remove any tombstones that a finished import left behind because of a crash.
         clear_tombstones(&self.metadata, bucket_id).await?;
         let settings_json = serde_json::json!(*self.settings).to_string();
         set_bucket_document(
@@ -194,8 +197,9 @@ impl Import {
             }))
     }
 
-    /// Aborts the multipart uploads that interrupted copies from the source left behind. Their
-    /// headers carry an imported version id, which distinguishes them from clients' uploads.
+    /// Aborts the multipart uploads left behind by interrupted copies from the source. Clients'
+    /// uploads are not affected: only the import's uploads have an imported version id in their
+    /// headers.
     pub(super) async fn abort_uploads(&self, selection: UploadSelection) -> Result<(), OpError> {
         for group in self.metadata.index_groups() {
             let mut resume_after = None;

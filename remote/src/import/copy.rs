@@ -1,11 +1,13 @@
-//! Copies one object version from an import's source (the remote bucket), and verifies the data
-//! before committing it.
+//! Copies one object version from an import's source (a bucket in another S3 store), and verifies
+//! the data before committing it.
 //!
 //! A multipart object is copied part by part, so that it keeps its part boundaries and its ETag can
 //! be recomputed. A crash leaves a multipart upload behind, which `Import::abort_uploads` removes.
 //!
 //! If the source has neither a checksum nor an MD5 for the object, the object is read a second
 //! time. Both reads must have the same checksum.
+//!
+//! `Pace` limits the transfer rate and memory use of the copies.
 
 use super::history::SourceVersion;
 use super::pace::Pace;
@@ -31,8 +33,8 @@ use tenfour_types::{
 
 /// Number of parts of one object that are copied at once.
 const CONCURRENT_PARTS: usize = 4;
-/// Internal header that marks the multipart uploads of the background job. It is not stored with
-/// the completed object.
+/// Internal header that marks a multipart upload as created by the import's background job, rather
+/// than on behalf of a client request. It is not stored with the completed object.
 pub(super) const JOB_HEADER: &str = "x-tenfour-job";
 
 /// Reads or copies one version of an object at the source.
@@ -72,8 +74,9 @@ impl SourceObject<'_> {
         Ok(head)
     }
 
-    /// Fetches the object's tags after a HEAD request, even if the response had no
-    /// `x-amz-tagging-count`: some stores send that header only for a GET.
+    /// Fetches the object's tags into `head`, which came from a HEAD response. It does so even if
+    /// that response had no `x-amz-tagging-count`, because some stores send the header only for a
+    /// GET.
     pub(super) async fn fetch_tags_after_head(
         &self,
         head: &mut ObjectHead,
@@ -90,7 +93,7 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Fetches the object's tags into `fetch_head_and_tags`, if `head.has_tags` is set.
+    /// Fetches the object's tags into `head.attributes`, if `head.has_tags` is set.
     pub(super) async fn fetch_tags_if_any(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
             let (bucket, version_id) = (&self.import.settings.bucket, self.request_version_id());
@@ -102,8 +105,8 @@ impl SourceObject<'_> {
         Ok(())
     }
 
-    /// Copies the version. Also succeeds if the version has already been imported, or if its key
-    /// has a tombstone.
+    /// Copies the version into the local bucket. Succeeds without storing it if it has already been
+    /// imported, or if its key has a tombstone. A tombstone marks a key that was deleted locally.
     pub(super) async fn copy_to_local(&self, pace: &Pace) -> Result<(), ImportError> {
         let result = match self.version.etag.and_then(|etag| etag.parts) {
             _ if self.version.is_marker => {
@@ -191,8 +194,8 @@ impl SourceObject<'_> {
     }
 
     /// Returns the headers to store with the local object, and the encryption to apply to its data.
-    /// The headers include the object's attributes, and its version id and timestamps at the
-    /// source.
+    /// The headers include the object's attributes, such as tags and retention. They also include
+    /// the version id and timestamps that it has at the source.
     async fn prepare_headers_and_encryption(
         &self,
         head: &ObjectHead,
@@ -263,8 +266,8 @@ impl SourceObject<'_> {
         })
     }
 
-    /// Copies the object as a multipart upload. `range_headers` holds the `Range` header of each part; if
-    /// it is empty, the parts are requested by number.
+    /// Copies the object as a multipart upload. `range_headers` holds the `Range` header of each
+    /// part. If it is empty, the parts are requested by number.
     async fn copy_parts(
         &self,
         part_count: u32,
@@ -550,8 +553,8 @@ struct ExpectedDigests {
 }
 
 impl ExpectedDigests {
-    /// Returns the checksum algorithms to compute: those that the source reports. If it reports
-    /// none, returns CRC-64/NVME, the default for a PUT.
+    /// Returns the checksum algorithms to compute, which are those that the source reports. If it
+    /// reports none, returns CRC-64/NVME, the default for a PUT.
     fn checksum_kinds(&self) -> Vec<ChecksumKind> {
         match self.checksums.is_empty() {
             true => vec![ChecksumKind::Crc64Nvme],
@@ -610,10 +613,11 @@ struct Download<'a> {
     chunk: Bytes,
     hashers: Option<MultiChecksumHasher>,
     pace: &'a Pace,
-    /// The source object and the digests to check at the end of the body. `None` for a part,
-    /// because parts are verified together when the upload is completed.
+    /// The source object, and the digests to check at the end of the body. It is `None` when
+    /// downloading a part, because parts are verified together after all have been copied.
     verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
-    /// The actual cause of a failure. The PUT sees only `SourceError::Truncated`.
+    /// The actual cause of a failed download. It is kept here because the PUT sees only
+    /// `SourceError::Truncated`.
     error: Option<ImportError>,
 }
 
@@ -640,8 +644,8 @@ impl<'a> Download<'a> {
         SourceError::Truncated
     }
 
-    /// Receives the next chunk if the current one has been consumed. `self.chunk` stays empty at
-    /// the end of the body.
+    /// Receives the next chunk if the current one has been consumed. At the end of the body,
+    /// `chunk` stays empty.
     async fn fill_chunk(&mut self) -> Result<(), SourceError> {
         while self.chunk.is_empty() {
             match self.response.next_chunk().await {

@@ -1,13 +1,14 @@
-//! Lists an import's source bucket key by key, and assigns each version its local version id. A
-//! key's history is the list of all its versions and delete markers.
+//! Lists an import's source (a bucket in another S3 store) key by key, and assigns each version its
+//! local version id. A key's history is the list of all its versions and delete markers.
 
 use super::{Import, ImportError};
 use crate::client::{ListQuery, ListedVersion, Listing, RemoteError};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
 
-/// An imported version sorts by its `order`, whose high bits are its timestamp in milliseconds.
-/// This many low bits distinguish versions with the same timestamp.
+/// Number of low bits in a version's sequence number that distinguish versions with the same
+/// timestamp. The high bits hold the timestamp in milliseconds. A key's versions sort by sequence
+/// number.
 const TIE_BREAK_BITS: u32 = 16;
 /// Size of the first listing page when one key is looked up. The page is small, because any entries
 /// that belong to other keys are discarded.
@@ -35,10 +36,12 @@ pub(super) struct KeyHistory {
 }
 
 impl KeyHistory {
-    /// Derives each version's `order` from its timestamp. All gateways therefore compute the same
-    /// value, and a version written to the source later sorts as newer than those already copied.
-    /// Versions with equal timestamps are numbered from the oldest, so that adding a version never
-    /// changes the `order` of an older one.
+    /// Builds a history from `listed_versions`, which must be newest first.
+    ///
+    /// Each version's sequence number is derived from its timestamp. All gateways therefore compute
+    /// the same number, and a version written to the source later sorts as newer than those already
+    /// copied. Versions with equal timestamps are numbered from the oldest, so that adding a
+    /// version never changes the number of an older one.
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
@@ -95,7 +98,7 @@ pub(super) struct SourcePage {
     /// Keys that this cluster cannot store, each with the reason.
     pub(super) rejected_keys: Vec<(String, ImportError)>,
     pub(super) prefixes: Vec<String>,
-    /// The listing is complete up to this key or prefix; `None` on the last page.
+    /// The last key or prefix that this page covers. It is `None` on the last page.
     pub(super) end: Option<String>,
 }
 
@@ -112,7 +115,8 @@ impl SourcePage {
 pub(super) struct SourceScan<'a> {
     import: &'a Import,
     query: ListQuery,
-    /// The queries that follow `query`; see [`split_at_directories`].
+    /// The queries to run after `query`. One listing may need several (see
+    /// [`split_at_directories`]).
     later_queries: std::vec::IntoIter<ListQuery>,
     /// Keys and prefixes up to and including this one are skipped.
     start_after: Option<String>,
@@ -257,8 +261,8 @@ impl Import {
             is_for_import: true,
             ..query.clone()
         };
-        // MinIO rejects a start marker that is outside the prefix. Drop a marker that sorts before
-        // the prefix; if it sorts after, nothing is left to list.
+        // MinIO rejects a start marker that is outside the prefix. If the marker sorts before the
+        // prefix, drop it. If it sorts after the prefix, nothing is left to list.
         if let Some(after) = query
             .after
             .take_if(|after| !after.starts_with(&query.prefix))
@@ -276,7 +280,8 @@ impl Import {
             query.after = (marker.len() > query.prefix.len()).then(|| marker.to_owned());
             result = client.list(bucket, &query).await;
         }
-        // MinIO rejects only prefixes that it cannot store, so it has no keys under this one.
+        // MinIO rejects a prefix only if it cannot store keys with that prefix, so the listing is
+        // empty.
         if is_invalid_minio_name(&result) && !query.prefix.is_empty() {
             return Ok(Listing::default());
         }
@@ -285,14 +290,18 @@ impl Import {
 }
 
 /// Works around a MinIO bug by splitting a recursive listing into consecutive queries. In each
-/// query, the start marker has no slash after the prefix. Returns the first query, and the others
-/// in order.
+/// query, the part of the start marker that follows the prefix contains no slash. Returns the first
+/// query, and the others in order.
 ///
-/// The bug: with the start marker `logs/5`, MinIO counts keys such as `logs-old/1` against the page
-/// size, although they precede the marker. It then silently omits that many later keys.
+/// The bug appears with a start marker such as `logs/5`. MinIO counts keys such as `logs-old/1`
+/// against the page size, although they precede the marker. It then silently omits that many later
+/// keys.
 ///
-/// For that marker, the queries list the rest of `logs/`, then the prefix `logs0` (`0` follows `/`
-/// in ASCII), and then all keys after that prefix.
+/// That example is split into three queries:
+///
+/// 1. the rest of `logs/`;
+/// 2. the keys with the prefix `logs0` (`0` follows `/` in ASCII);
+/// 3. all keys after those.
 fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
     let marker = match &query.after {
         Some(marker) if query.delimiter.is_none() && marker.starts_with(&query.prefix) => marker,
@@ -319,7 +328,7 @@ fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
     (subquery(directory, Some(marker.clone())), later_queries)
 }
 
-/// Whether MinIO rejected the prefix or the marker, as it does for `a//b` or `../a`.
+/// Whether MinIO rejected the listing's prefix or start marker, as it does for `a//b` or `../a`.
 fn is_invalid_minio_name(result: &Result<Listing, RemoteError>) -> bool {
     matches!(result, Err(RemoteError::Status { status: 400, code, .. })
         if ["XMinioInvalidObjectName", "XMinioInvalidResourceName"].contains(&code.as_str()))

@@ -1,10 +1,12 @@
-//! The background job of an import. It makes one pass over the source bucket in key order, copies
-//! each key, and checkpoints its progress.
+//! The background job that imports a bucket from another S3 store (the source). It makes one pass
+//! over the source bucket in key order, copies each key, and checkpoints its progress. A second
+//! scan runs at the same time, and only counts the source's versions and bytes.
 //!
-//! Keys are copied concurrently, but their results are added to the progress in key order, so a
-//! checkpoint covers only keys that are done. Copying is idempotent. It is therefore harmless if a
-//! gateway repeats the work done since the last checkpoint, or if two gateways briefly both run the
-//! job.
+//! Keys are copied concurrently, but their results are added to the progress in key order. A
+//! checkpoint therefore covers only keys that are done.
+//!
+//! Copying is idempotent. A gateway may safely repeat the work done since the last checkpoint, and
+//! two gateways may briefly run the job at the same time.
 
 use super::control::{UploadSelection, record_progress};
 use super::history::{KeyHistory, SourceScan};
@@ -22,7 +24,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-/// Weight of the latest checkpoint interval in the moving averages of the reported rates.
+/// The reported copy rates are exponential moving averages. This is the weight of the newest
+/// sample.
 const RATE_SMOOTHING: f64 = 0.2;
 /// Maximum number of keys that may be started ahead of the oldest unfinished key.
 const KEYS_AHEAD_MAX: usize = 4096;
@@ -44,8 +47,8 @@ struct KeyReport {
     failure: Option<ImportError>,
 }
 
-/// The task that copies one key; aborted when this is dropped. If it returns an error, the whole
-/// pass is interrupted.
+/// The task that copies one key. Dropping this aborts the task. If the task returns an error, the
+/// whole pass is interrupted.
 struct KeyTask(JoinHandle<Result<KeyReport, ImportError>>);
 
 impl Drop for KeyTask {
@@ -81,8 +84,9 @@ impl Import {
             .unwrap_or_default();
         if result.is_ok() {
             progress.copy_scan.is_done = true;
-            // If more versions were counted than copied, keep the higher count. The import status
-            // then shows that versions disappeared from the source during the pass.
+            // Replace the counting scan's totals with those of the finished copy. But if that scan
+            // found more versions, keep its count. The import status then shows that versions
+            // disappeared from the source during the pass.
             let counted_version_count = progress
                 .counted
                 .version_count
@@ -246,9 +250,9 @@ impl Import {
         }
     }
 
-    /// Copies a key, with retries. If only this key keeps failing, the `KeyReport` holds the
-    /// failure and the pass continues. An error that would affect every key, such as an outage, is
-    /// returned instead and interrupts the pass.
+    /// Copies a key, with retries. If only this key keeps failing, returns a report that holds the
+    /// failure, and the pass continues. If the error would affect every key, as in an outage,
+    /// returns `Err`, which interrupts the pass.
     async fn copy_key(
         &self,
         mut history: KeyHistory,
@@ -311,8 +315,8 @@ impl Import {
 /// too.
 ///
 /// `Metadata` errors do not count, because they include rejections that affect only one object. An
-/// outage of the metadata service still interrupts the pass, because it also fails the next
-/// checkpoint, or the `key_state` query that follows each attempt.
+/// outage of the metadata service still interrupts the pass. It fails the next checkpoint, or the
+/// `query_key_state` call that follows each failed attempt.
 fn affects_all_keys(error: &OpError) -> bool {
     let is_metadata_error = matches!(
         error,

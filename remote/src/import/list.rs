@@ -1,8 +1,14 @@
-//! Merges the source bucket's listing with the local listing during an import.
+//! Serves listings while a bucket is being imported from another S3 store (the source). It merges
+//! the source's listing with the local one.
 //!
-//! The order of the reads matters: first the source page, then the import state of its keys, then
-//! the local page. This order guarantees that a source key that is omitted as already imported
-//! appears in the local page.
+//! The order of the reads matters:
+//!
+//! 1. a page of the source's listing;
+//! 2. the local import state of that page's keys;
+//! 3. a page of the local listing.
+//!
+//! A source key is omitted if step 2 shows that it is already imported. Because step 3 comes later,
+//! that key appears in the local page.
 
 use super::history::{KeyHistory, SourceScan, SourceVersion};
 use super::{Import, ImportError};
@@ -22,11 +28,11 @@ use tenfour_types::{
 const SOURCE_PAGES_PER_RESPONSE_MAX: usize = 4;
 /// A listing fails after reading this many source pages that contain only locally deleted keys.
 const EMPTY_PAGES_MAX: usize = 1000;
-/// Number of source pages that are searched for a live key under a common prefix. If they have only
-/// deleted keys, the prefix is listed anyway.
+/// Maximum number of source pages to search for a key that is under a common prefix and was not
+/// deleted locally. If the search reaches this limit, the prefix is listed anyway.
 const PREFIX_PROBE_PAGES_MAX: usize = 10;
 
-/// The configuration version, the entries, and whether more entries follow.
+/// One page of a listing, as (cluster configuration version, entries, whether more entries follow).
 type EntryPage<E> = (ConfigVersion, Vec<E>, bool);
 
 /// An entry of an object or version listing.
@@ -278,8 +284,8 @@ impl Import {
         ))
     }
 
-    /// Whether a listing of this prefix would have any entry. Assumes so if
-    /// `PREFIX_PROBE_PAGES_MAX` source pages do not settle it.
+    /// Whether a listing of this prefix would have any entry. Also returns true if
+    /// `PREFIX_PROBE_PAGES_MAX` source pages are not enough to tell.
     async fn has_live_key<E: Entry>(&self, prefix: &str) -> Result<bool, ImportError> {
         let query = ListQuery {
             with_versions: E::HAS_VERSIONS,

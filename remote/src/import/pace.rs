@@ -9,18 +9,18 @@ use tokio::time::{Instant, sleep_until};
 /// Gateway buffer memory that the transfers of one import job may hold, in MiB. The gateway's other
 /// buffers are left for client requests.
 const MEMORY_BUDGET_MIB: usize = 128;
-/// Maximum charge against the memory budget for one transfer, however large the object is. It is
-/// about one stripe with its parity.
+/// Maximum amount of the memory budget that one transfer reserves, however large the object is. It
+/// is about the size of one erasure-coded stripe, including parity.
 const TRANSFER_CHARGE_MIB_MAX: u64 = 16;
-/// How long unused bandwidth accumulates for a burst.
+/// Bandwidth left unused for up to this long can be used later, in a burst.
 const BURST_WINDOW: Duration = Duration::from_millis(100);
 /// How often a rate-limited transfer updates `received_bytes`.
 const PROGRESS_UPDATES_PER_SECOND: u64 = 10;
 
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
-    /// The time at which the bytes received so far would have finished arriving at the rate limit.
-    /// Transfers sleep until then.
+    /// Transfers sleep until this time. It is when the bytes received so far would have finished
+    /// arriving, had they arrived at exactly the rate limit.
     throttled_until: Mutex<Instant>,
     memory_mib_permits: Semaphore,
     received_bytes: AtomicU64,
@@ -51,8 +51,8 @@ impl Pace {
 
     /// Like `throttle`, but also adds the bytes to `received_bytes`.
     pub(super) async fn throttle_and_count(&self, bytes: usize) {
-        // At a low limit, one chunk may take minutes. Count it in steps, so that the reported rate
-        // is steady.
+        // At a low rate limit, one chunk may take minutes. Count it in steps, so that the reported
+        // rate is steady.
         let step_bytes = self.bytes_per_second.map_or(bytes, |rate| {
             (rate / PROGRESS_UPDATES_PER_SECOND).max(1) as usize
         });

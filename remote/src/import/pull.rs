@@ -1,5 +1,6 @@
-//! Pulls a key, that is, copies its missing versions from the import's source, newest first. If
-//! concurrent pulls need the same version, one copies it and the others wait.
+//! Copies a key's missing versions from the bucket that is being imported (the source), newest
+//! first. This is called pulling the key. If concurrent pulls need the same version, one copies it
+//! and the others wait.
 
 use super::copy::SourceObject;
 use super::history::{KeyHistory, SourceVersion};
@@ -31,8 +32,10 @@ impl Drop for CopyClaim<'_> {
 
 impl Import {
     /// Copies the versions of `history` that are missing locally. Stops at the first failure, so
-    /// that no version is imported before a newer one. The background job also updates the tags and
-    /// Object Lock settings of the versions that are already imported.
+    /// that no version is imported before a newer one.
+    ///
+    /// When called by the import's background job, also updates the tags and Object Lock settings
+    /// of the versions that are already imported.
     pub(super) async fn pull_key(
         &self,
         history: &KeyHistory,
@@ -57,9 +60,9 @@ impl Import {
         Ok(())
     }
 
-    /// Pulls a key for a client's request, without the job's rate limit. If `max_wait` expires or
-    /// the client disconnects, a pull that has started continues in the background, so that the
-    /// client's retry finds the object.
+    /// Pulls a key for a client's request, without the job's rate limit. Once started, the pull
+    /// continues even if `max_wait` expires or the client disconnects. The client's retry then
+    /// finds the object.
     pub(super) async fn pull_on_demand(
         &self,
         history: KeyHistory,
@@ -86,8 +89,8 @@ impl Import {
         }
     }
 
-    /// Starts a pull in the background, unless the key is already being pulled or too many pulls
-    /// are running. If the key is skipped here, the background job copies it later.
+    /// Starts a pull without waiting for it. Does nothing if the key is already being pulled or too
+    /// many pulls are running. In that case, the background job copies the key later.
     pub(super) fn pull_early(&self, history: KeyHistory, state: ImportedKey) {
         let is_running = history.versions.iter().any(|version| {
             let copy_id = self.copy_id(&history.key, version.id, false);

@@ -1,8 +1,9 @@
-//! Serves reads during a bucket import, for versions that exist only at the import's source.
+//! Serves reads while a bucket is being imported from another S3 store (the source), for versions
+//! that exist only at the source.
 //!
 //! A small object is copied first and then read locally, which takes one GET at the source. A
-//! larger object is streamed from the source ("passed through") and copied in the background, so
-//! that the client does not wait for the copy before it gets the first byte.
+//! larger object is streamed from the source to the client, and copied separately in the
+//! background. The client therefore gets the first byte without waiting for the copy.
 
 use super::copy::SourceObject;
 use super::history::SourceVersion;
@@ -24,9 +25,10 @@ const COPY_FIRST_BYTES_MAX: u64 = 1 << 20;
 const COPY_FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Import {
-    /// Serves an authorized read that found nothing locally. Returns `None` if the local bucket
-    /// decides the result, for example because the object has just been copied. The caller must
-    /// then repeat the local lookup.
+    /// Serves a read that found nothing locally. The caller must already have authorized it.
+    ///
+    /// Returns `None` if the source has nothing to add to the local bucket, for example because the
+    /// object has just been copied. The caller must then repeat the local lookup.
     pub async fn read(
         &self,
         key: &ObjectKey,
@@ -59,8 +61,8 @@ impl Import {
             });
         }
         if range == ReadRange::Head {
-            // Copy nothing: otherwise a client that sends a HEAD for every key would bypass the
-            // import job's rate limit.
+            // Copy nothing. Otherwise, a client that sends a HEAD for every key would trigger
+            // copies that bypass the background job's rate limit.
         } else if history.bytes() > COPY_FIRST_BYTES_MAX {
             self.pull_early(history, state);
         } else if self
@@ -144,8 +146,8 @@ impl Import {
                 parts: None,
             }),
             modified_ms: version.modified_ms,
-            // Report checksums only for the whole object: those of a partial response may cover
-            // just one part.
+            // Report checksums only when returning the whole object. The checksums in a partial
+            // response may cover just one part.
             checksums: if returned_range == (0, size) {
                 head.checksums
             } else {
@@ -182,9 +184,12 @@ impl Import {
         })
     }
 
-    /// Serves an authorized metadata query that found nothing locally. If the query asks for the
-    /// parts of an object that was streamed from the source, copies the object and repeats the
-    /// query. For any other query, returns `ObjectParts(None)`.
+    /// Serves a metadata query that found nothing locally. The caller must already have authorized
+    /// it.
+    ///
+    /// An object that was streamed from the source has the placeholder `IMPORT_SOURCE_COMMAND_ID`
+    /// in its manifest. If the query asks for the parts of such an object, this copies the object
+    /// and repeats the query. For any other query, it returns `ObjectParts(None)`.
     pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,

@@ -1,5 +1,6 @@
-//! Copies a bucket's settings from the import's source to this cluster. The settings are written
-//! through this cluster's S3 API, so that they get the same validation as a client's request.
+//! Copies a bucket's settings from the S3 store that it is imported from (the source) to this
+//! cluster. The settings are written through this cluster's S3 API, so that they get the same
+//! validation as a client's request.
 
 use crate::client::{Method, RemoteClient, RemoteError};
 use base64::Engine as _;
@@ -10,14 +11,14 @@ use tenfour_ops::checksum::{self, ChecksumHasher};
 use tenfour_types::xml::{element_text, elements, has_complete_root};
 use tenfour_types::{ChecksumKind, Versioning};
 
-/// Describes a bucket setting: how to request it, and how to tell whether it is configured.
+/// Describes how to request a bucket setting, and how to tell whether it is configured.
 struct SettingSpec {
     subresource: &'static str,
-    /// The expected XML root element; empty for JSON. It is checked because a store that does not
-    /// support the setting may return a bucket listing instead.
+    /// The expected XML root element, or empty if the setting is JSON. It is checked because a
+    /// store that does not support the setting may return a bucket listing instead.
     root_element: &'static str,
-    /// The setting counts as configured only if its XML contains this element; empty if no element
-    /// is required.
+    /// The setting counts as configured only if its XML contains this element. It is empty if no
+    /// element is required.
     required_element: &'static str,
     /// The reason why this setting is never copied, or `None` if it can be copied.
     skip_reason: Option<&'static str>,

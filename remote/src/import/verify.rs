@@ -1,5 +1,5 @@
-//! Verifies a bucket import: compares every version at the source (the remote bucket) with the
-//! imported version in this cluster.
+//! Verifies a bucket that was imported from another S3 store (the source). Compares every version
+//! at the source with the imported version in this cluster.
 
 use super::attributes::first_differing_attribute;
 use super::copy::SourceObject;
@@ -19,7 +19,7 @@ use tenfour_types::{Headers, ObjectKey, VersionRef};
 
 const CONCURRENT_LOOKUPS: usize = 64;
 const CONCURRENT_READS: usize = 4;
-/// Maximum length of `Comparison::problems`, and of `Comparison::warnings`.
+/// Maximum length of `ImportComparison::problems`, and of `ImportComparison::warnings`.
 const LISTED_PROBLEMS_MAX: usize = 100;
 
 /// The result of verifying an import. Each number is a count of versions, including delete markers.
@@ -34,8 +34,8 @@ pub struct ImportComparison {
     pub only_here: u64,
     /// The first `LISTED_PROBLEMS_MAX` missing or different versions.
     pub problems: Vec<VersionDiscrepancy>,
-    /// Versions that differ only in tags or Object Lock settings, where a client has changed the
-    /// key locally. These differences are not errors.
+    /// Versions that differ only in tags or Object Lock settings, and whose key a client has
+    /// changed locally. These differences are not errors.
     pub different_attributes: u64,
     /// The first `LISTED_PROBLEMS_MAX` of the versions counted in `different_attributes`.
     pub warnings: Vec<VersionDiscrepancy>,
@@ -74,10 +74,10 @@ impl ImportComparison {
 
 impl Import {
     /// Compares each version's id, kind (object or delete marker), size, ETag and modification
-    /// time. If `should_compare_data` is set, also reads the version from both sides, and compares
+    /// time. If `should_compare_data` is set, also reads the version from both stores, and compares
     /// its metadata and bytes.
     ///
-    /// Tags and Object Lock settings cost two requests per version. They are therefore compared
+    /// Comparing tags and Object Lock settings takes two requests per version. It is therefore done
     /// only if `should_compare_data` is set or the bucket has Object Lock.
     pub async fn verify(
         &self,

@@ -1,12 +1,12 @@
-//! Prepares client writes and deletes during a bucket import. Their result may depend on versions
-//! that exist only at the import's source.
+//! Prepares client writes and deletes while a bucket is being imported from another S3 store (the
+//! source). The result of such a request may depend on versions that exist only at the source.
 //!
 //! An unconditional PUT or a new delete marker needs no preparation, because it is newer than any
 //! version that can be imported. Both succeed while the source is down, as does an unconditional
 //! DELETE.
 //!
-//! An import tombstone on a key stops the import from copying that key. A deferred tombstone takes
-//! effect only when a version of the key is deleted permanently.
+//! A tombstone on a key stops the import from copying that key. A deferred tombstone has that
+//! effect only after a version of the key has been deleted permanently.
 
 use super::{Import, ImportError};
 use std::time::Duration;
@@ -20,19 +20,20 @@ use tenfour_types::{ObjectKey, VersionRef, Versioning};
 /// is shorter than the read timeouts of S3 SDKs.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a command needs before it can be committed to a bucket that is being imported.
+/// What a metadata command needs before it can be committed to a bucket that is being imported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ImportPrerequisite {
     /// The key must not exist at the source.
     AbsentAtSource,
     /// This version must have been imported. `None` means the current version.
     Version(Option<VersionRef>),
-    /// Like `Version`, but the key also gets a deferred tombstone. That tombstone deletes nothing;
-    /// it records that a client has changed the key's tags or Object Lock settings.
+    /// Like `Version`, but the key also gets a deferred tombstone. Here the tombstone deletes
+    /// nothing. It only records that a client has changed the key's tags or Object Lock settings.
     VersionAndDeferredTombstone(Option<VersionRef>),
     /// The key must get a tombstone, so that its versions at the source are never imported.
     Tombstone,
-    /// All versions must have been imported, and the key gets a tombstone if the deletion succeeds.
+    /// All versions of the key must have been imported. The key also gets a deferred tombstone,
+    /// which takes effect if the command deletes a version.
     HistoryAndTombstone,
 }
 
@@ -78,10 +79,11 @@ impl ImportPrerequisite {
         }
     }
 
-    /// Adds the tombstone that the command needs, if any. `authorizer` must check the client's
-    /// permissions, because a tombstone in effect deletes a key that has not been imported yet. If
-    /// the gateway crashes before it commits the command, the key is either deleted or keeps all
-    /// its versions.
+    /// Adds the tombstone that the command needs, if any.
+    ///
+    /// `authorizer` must check the client's permissions, because adding a tombstone amounts to
+    /// deleting a key that has not been imported yet. If the gateway crashes between this call and
+    /// the command's commit, the key is either deleted or keeps all its versions.
     pub async fn add_tombstone(
         self,
         backend: &dyn Backend,

@@ -1,10 +1,10 @@
-//! Checks whether a version at the destination is the replica that an interrupted replication
-//! attempt created. If so, it is adopted, that is, recorded as the replica instead of being sent
-//! again.
+//! Checks whether a version in the destination bucket is the replica that an interrupted
+//! replication attempt created. If so, the caller records that version as the replica (adopts it),
+//! and does not send the original again.
 //!
 //! The check is needed for stores that assign their own version ids. The key's newest version in
 //! such a store may be the replica of another version, sent in the meantime. Adopting it would
-//! leave the task's version unreplicated.
+//! leave the original unreplicated.
 
 use super::destination::DestinationBucket;
 use super::failure::ReplicationFailure;
@@ -57,8 +57,8 @@ pub(super) async fn is_replica(
     Ok(candidate_hash.finalize() == original_hash.finalize())
 }
 
-/// Whether `candidate` has all the user metadata values of `original`. Names and empty values are
-/// ignored, because stores rewrite names and drop entries without a value.
+/// Whether `candidate` has all the user metadata values of `original`. Names are ignored, because
+/// some stores rewrite them. Empty values are ignored, because some stores drop them.
 fn contains_user_metadata(candidate: &Headers, original: &Headers) -> bool {
     metadata_values(original).all(|value| metadata_values(candidate).any(|other| other == value))
 }

@@ -1,4 +1,5 @@
-//! Sends a version's tags, retention and legal hold to a replica that already exists.
+//! Sends an object version's tags, retention and legal hold to its existing replica in the
+//! destination bucket.
 
 use super::destination::DestinationBucket;
 use crate::client::{Method, ObjectHead, RemoteError, Request};
@@ -10,8 +11,8 @@ use tenfour_ops::dates::iso_date;
 use tenfour_ops::now_ms;
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
-/// A retention period that ends within this margin is not sent, because S3 rejects dates in the
-/// past.
+/// A retention period that ends within this margin is not sent. It might end before the request
+/// arrives, and S3 rejects dates in the past.
 const RETENTION_MARGIN_MS: u64 = 5_000;
 
 /// Returns the version's retention, unless it has ended or ends within `RETENTION_MARGIN_MS`.
@@ -20,8 +21,8 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
     retention.filter(|retention| retention.until_ms > now_ms() + RETENTION_MARGIN_MS)
 }
 
-/// Updates the replica `version_id` at the destination, so that it has the `desired` attributes.
-/// `replica_head` is its current metadata.
+/// Gives the replica `version_id` the `desired` attributes. `replica_head` holds the replica's
+/// current metadata.
 pub(super) async fn update(
     destination_bucket: &DestinationBucket,
     (key, version_id): (&str, &str),

@@ -1,6 +1,10 @@
-//! A claim is a gateway's temporary, exclusive right to replicate a version. It also records what
-//! another gateway needs in order to take over if this one is killed: the multipart upload id, and
-//! the id of the key's newest version at the destination before the attempt.
+//! A claim is a gateway's temporary, exclusive right to replicate an object version. It is stored
+//! in the version's task in the replication queue.
+//!
+//! The claim also records what another gateway needs to take over if this one is killed:
+//!
+//! - the multipart upload id;
+//! - the id of the key's newest version at the destination before the attempt.
 
 use super::failure::ReplicationFailure;
 use super::source::Source;
@@ -19,13 +23,14 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) struct Claim<'a> {
     source: &'a Source,
     task: &'a Task,
-    /// The claim as recorded in the task. Locked while a change to it is committed, so that changes
-    /// apply in order.
+    /// The claim as stored in the task. The mutex is held while a change is committed, so that
+    /// changes apply in order.
     attempt: Mutex<Attempt>,
 }
 
-/// Keeps this gateway's other queue workers from working on a key; a `Claim` excludes only other
-/// gateways. While a metadata group splits, two workers can have tasks for the same key.
+/// Keeps this gateway's other replication workers from working on a key. A `Claim` excludes only
+/// other gateways. Two local workers can have tasks for the same key while its metadata Raft group
+/// is being split.
 pub(super) struct KeyLock<'a> {
     source: &'a Source,
     bucket_and_key: (BucketId, ObjectKey),

@@ -1,5 +1,5 @@
-//! The destination bucket of a replication: checks whether it can receive replicas, and looks up
-//! its versions.
+//! The bucket that replication writes to (the destination). Checks whether it can receive replicas,
+//! and looks up its versions.
 
 use crate::client::{
     HeaderMap, ListQuery, ListedVersion, Method, RemoteClient, RemoteError, Request, Response,
@@ -20,8 +20,8 @@ pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
 pub(super) struct DestinationBucket {
     client: Arc<RemoteClient>,
     pub(super) destination: ReplicationDestination,
-    /// Identifies the bucket if it is in a tenfour cluster (see `FINGERPRINT_HEADER`); `None` for
-    /// other stores.
+    /// Identifies the bucket if it is in a tenfour cluster, which sends this value in
+    /// `FINGERPRINT_HEADER`. It is `None` for other stores.
     fingerprint: Option<String>,
     is_minio: bool,
 }
@@ -60,7 +60,7 @@ impl DestinationBucket {
             .map(drop)
     }
 
-    /// Whether the store would write `key` under another name, without reporting an error.
+    /// Whether the store would silently write `key` under another name.
     pub(super) fn renames_key(&self, key: &str) -> bool {
         self.is_minio && (key.starts_with('/') || key.ends_with("__XLDIR__"))
     }
@@ -94,8 +94,8 @@ impl DestinationBucket {
             status if status == 405 || (status == 404 && is_delete_marker) => {
                 Ok(VersionLookup::DeleteMarker)
             }
-            // 400 means that the store rejects the version id's format. Such an id was assigned by
-            // a previously configured destination, so this store does not have it.
+            // 400 means that the store rejects the format of the version id. Such an id came from a
+            // previously configured destination, so this store does not have the version.
             400 | 404 => Ok(VersionLookup::Missing),
             _ => Err(response.into_error().await),
         }
@@ -148,7 +148,7 @@ async fn require_versioning(client: &RemoteClient, bucket: &str) -> Result<Heade
     Ok(headers)
 }
 
-/// Checks destinations for PutBucketReplication.
+/// Validates the destination named in a PutBucketReplication request.
 pub struct DestinationChecker {
     pub metadata: Metadata,
     pub keys: Arc<KeyManager>,

@@ -1,4 +1,5 @@
-//! Classifies replication errors: the version either stays pending, or is marked as failed.
+//! Classifies the errors that occur while replicating an object version. The class decides whether
+//! the version stays pending or is marked as failed.
 
 use crate::client::RemoteError;
 use tenfour_kms::KeyError;
@@ -7,8 +8,8 @@ use tenfour_metadata_client::api::IndexRejection;
 use tenfour_ops::OpError;
 use tenfour_ops::transfer::ReadError;
 
-/// Error codes with HTTP status 400 that are not caused by the version itself, so a retry may
-/// succeed.
+/// Error codes that come with HTTP status 400, but are not caused by the version being sent. A
+/// retry may therefore succeed.
 const RETRYABLE_ERROR_CODES: [&str; 7] = [
     "AuthorizationHeaderMalformed",
     "BadDigest",
@@ -26,14 +27,14 @@ pub(super) enum ReplicationFailure {
     Temporary(String),
     /// Sending this version again would fail in the same way.
     Permanent(String),
-    /// The version was deleted, or another gateway has taken over its task.
+    /// The version was deleted, or another gateway or worker is replicating it.
     Superseded,
 }
 
 impl ReplicationFailure {
     /// The failure to report when the destination responds with `PreconditionFailed`. Replicas are
-    /// sent without preconditions, so only a tenfour destination responds this way. It means that
-    /// the destination will never store this version.
+    /// sent without preconditions, so only another tenfour cluster responds this way. It does so if
+    /// it will never store this version.
     pub(super) fn replica_rejected() -> Self {
         Self::Permanent(
             "the destination has a newer null version of the key, or has deleted the key during an import"
@@ -65,8 +66,8 @@ impl From<OpError> for ReplicationFailure {
             OpError::Read(ReadError::NoSuchKey | ReadError::NoSuchVersion) | OpError::NoSuchKey => {
                 Self::Superseded
             }
-            // These errors are caused by the gateway or its key service, not by this version. They
-            // affect all encrypted versions until an operator fixes the cause.
+            // These errors are caused by the gateway or its key management service, not by this
+            // version. They affect all encrypted versions until an operator fixes the cause.
             OpError::Key(
                 KeyError::Unavailable(_)
                 | KeyError::DeniedByService(_)

@@ -1,5 +1,6 @@
-//! Processes one bucket's replication queue in one metadata group. Different keys are sent
-//! concurrently; the versions of one key are sent in order.
+//! Processes one bucket's replication queue in one metadata group (a Raft group that stores object
+//! metadata). The queue holds one task for each object version to send. Different keys are sent
+//! concurrently, but the versions of one key are sent in order.
 
 use super::destination::DestinationBucket;
 use super::failure::ReplicationFailure;
@@ -41,7 +42,7 @@ pub(super) struct QueueWorker {
     cached_destination: Option<(Arc<DestinationBucket>, Instant)>,
     transfers: JoinSet<KeyTransferResult>,
     keys_in_flight: HashMap<task::Id, ObjectKey>,
-    /// The last temporary failure, and its time.
+    /// The message and time of the last temporary failure.
     last_error: Option<(String, Instant)>,
     error_reported_at: Option<Instant>,
 }
@@ -96,8 +97,8 @@ impl QueueWorker {
         else {
             return Ok(false);
         };
-        // A scan adds the bucket's existing versions to the queue. Finish it before sending, so
-        // that each key's versions are sent oldest first.
+        // The bucket's existing versions are added to the queue by a scan. Finish that scan before
+        // sending, so that each key's versions are sent oldest first.
         if !self.backlog.has_finished_scan(replication_config.scan_id()) {
             let (scan, now_ms) = (
                 replication_config.existing_version_scan(),
@@ -120,9 +121,9 @@ impl QueueWorker {
             }
             return Ok(true);
         }
-        // Collect finished transfers before reading the page. A transfer that finishes after this
-        // point may have completed tasks that the page still lists. Its key therefore stays in
-        // `keys_in_flight`, and is skipped below.
+        // Collect finished transfers only before reading the page, not after. A transfer that
+        // finishes later may have completed tasks that the page still lists. Its key must stay in
+        // `keys_in_flight`, so that those tasks are skipped below.
         while let Some(result) = self.transfers.try_join_next_with_id() {
             self.record_transfer_result(result);
         }
@@ -131,7 +132,7 @@ impl QueueWorker {
         let (page, group_config_version) = metadata
             .replication_tasks(self.group, bucket_id, TaskState::Pending, cursor.clone())
             .await?;
-        // The group has seen a newer configuration than `config`, so the page may hold tasks for
+        // If the group has seen a newer configuration than `config`, the page may hold tasks for
         // another destination or for other rules. Start over if the bucket's replication settings
         // have changed.
         if group_config_version > config.version {
@@ -208,8 +209,8 @@ impl QueueWorker {
                 self.cached_destination = None;
             }
             (Ok(()), _) => {
-                // Clear only an old error, so that a key that keeps failing is still reported while
-                // other keys succeed.
+                // Clear the error only if it is old. A key that keeps failing is then still
+                // reported while other keys succeed.
                 self.last_error
                     .take_if(|(_, failed_at)| failed_at.elapsed() > ERROR_UPDATE_INTERVAL.scaled());
             }
@@ -217,8 +218,9 @@ impl QueueWorker {
         }
     }
 
-    /// Returns the destination bucket, and checks it again if the last check has expired. If the
-    /// bucket cannot receive replicas, records the error and returns `None`.
+    /// Returns the destination bucket. If the cached one has expired, opens the bucket again, which
+    /// checks its versioning. If the bucket cannot receive replicas, records the error and returns
+    /// `None`.
     async fn open_destination(
         &mut self,
         replication_config: &ReplicationConfig,

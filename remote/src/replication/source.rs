@@ -1,4 +1,5 @@
-//! This cluster's side of replication: reading a bucket's versions, and changing its queue.
+//! This cluster's side of replication. Reads a bucket's versions, and updates the bucket's
+//! replication queue. That queue holds one task for each version to send.
 
 use super::failure::ReplicationFailure;
 use crate::remotes::RemoteClientCache;
@@ -21,8 +22,8 @@ const TRANSFERS_MAX: usize = 256;
 /// Memory budget, in MiB, for the request bodies that a gateway is sending to destinations. It
 /// stops a slow destination from tying up the memory that clients' reads need.
 const SEND_BUDGET_MIB: u32 = 96;
-/// Maximum charge against `SEND_BUDGET_MIB` for one body. A read holds only a few stripes in
-/// memory, however large the body is.
+/// Maximum amount of `SEND_BUDGET_MIB` that one request body reserves. However large the body is,
+/// reading it holds only a few erasure-coded stripes in memory.
 const BODY_CHARGE_MIB_MAX: u32 = 24;
 
 /// What replication needs from the gateway in which it runs.
@@ -30,7 +31,7 @@ const BODY_CHARGE_MIB_MAX: u32 = 24;
 pub trait Host: Backend {
     fn metadata(&self) -> &Metadata;
     fn lease_id(&self) -> LeaseId;
-    /// Returns the metadata groups whose background jobs are assigned to this gateway.
+    /// Returns the metadata Raft groups whose background jobs are assigned to this gateway.
     async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError>;
 }
 
@@ -104,8 +105,8 @@ impl Source {
         }
     }
 
-    /// Opens `size` bytes of the task's version at `offset`, decrypted if necessary. Hold the
-    /// returned memory permit while reading.
+    /// Opens `size` bytes of the task's version at `offset`, decrypted if necessary. Also returns a
+    /// permit from the memory budget, which the caller must hold while reading.
     pub(super) async fn read(
         &self,
         task: &Task,

@@ -1,10 +1,12 @@
-//! Creates or updates the replica of one version at the destination. Repeating this creates no
-//! duplicate:
+//! Creates or updates the replica of one local object version (the original) in the destination
+//! bucket. Each original has a task in the replication queue.
+//!
+//! Repeating a transfer creates no duplicate:
 //!
 //! - Another tenfour cluster stores a replica under the original's version id, at most once.
 //! - Any other store assigns its own version ids. Before the first attempt, the gateway records the
 //!   id of the key's newest version in that store (see `Claim`). A later attempt looks at the
-//!   newest version again. If it has a different id and the original's content, it is adopted as
+//!   newest version again. If it has a different id and the original's content, it is taken to be
 //!   the replica. The replica's id is stored with the original, so that later changes of tags and
 //!   Object Lock settings can be sent to it.
 
@@ -51,16 +53,17 @@ pub(super) struct Transfer<'a> {
 
 impl Transfer<'_> {
     /// Sends the version, and records the outcome in the replication queue. `Ok` means that the
-    /// key's next version may be sent: this revision of the task was completed, cancelled or marked
-    /// as failed.
+    /// task was completed, cancelled or marked as failed, so the key's next version may be sent.
+    /// The outcome applies only to the revision of the task that is in `task_view`.
     pub(super) async fn replicate_and_record(&self) -> Result<(), ReplicationFailure> {
         let _permit = self.source.shared.transfer_permits.acquire().await;
         let _key_lock = KeyLock::try_acquire(self.source, &self.task_view.task)?;
         let (task, revision) = (&self.task_view.task, self.task_view.task.revision);
-        // No replication rule covers the key any more. Either the task was queued under an earlier
-        // configuration, or a client changed the attributes of a version that was replicated under
-        // one. Cancel the task, so that the version does not reach a destination that was never
-        // meant to have it.
+        // Cancel the task if no replication rule covers the key any more. Otherwise the version
+        // would reach a destination that was never meant to have it.
+        //
+        // Such a task was either queued under an earlier configuration, or queued because a client
+        // changed the attributes of a version that was replicated earlier.
         if !self.config.key_matches_any_prefix(self.key()) {
             let change = TaskChange::Cancel { revision };
             return self.source.change_task(task, change).await;
@@ -113,8 +116,8 @@ impl Transfer<'_> {
                     .await?
             {
                 return match original {
-                    // Skip the delete marker. In its correct place, behind the newer version, it
-                    // would not affect reads. If it were sent now, it would hide the newer version.
+                    // Skip the delete marker. The original is behind the newer version, so it does
+                    // not affect reads. A replica sent now would hide the newer version.
                     OriginalVersion::DeleteMarker { .. } => Ok(None),
                     OriginalVersion::Object { .. } => Err(ReplicationFailure::Permanent(
                         "the destination already has a newer version of the key, which this one \
@@ -135,8 +138,8 @@ impl Transfer<'_> {
             previous_newest_id = newest_version.map(|newest| newest.version_id);
         }
         let result = self.create_replica(&original, previous_newest_id).await;
-        // A tenfour destination also responds with `PreconditionFailed` if an earlier attempt
-        // stored the replica after our lookup, so look it up again.
+        // If an earlier attempt stored the replica after our lookup, a tenfour destination responds
+        // with `PreconditionFailed`. Look the replica up again to detect that case.
         if result == Err(ReplicationFailure::replica_rejected())
             && let Some(replica_id) = &known_replica_id
             && self.update_replica_if_exists(replica_id, &original).await?
@@ -149,8 +152,8 @@ impl Transfer<'_> {
             Some(id) if id != NULL_VERSION_ID => Some(id),
             _ => self.id_of_unversioned_write(&original).await?,
         };
-        // S3 accepts Object Lock headers only with a checksum. The upload had no checksum, so set
-        // the retention and legal hold now.
+        // S3 accepts Object Lock headers only with a checksum. If the upload had no checksum, it
+        // omitted those headers, so set the retention and legal hold now.
         if let (OriginalVersion::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
             && manifest.checksums.is_empty()
         {
@@ -167,9 +170,10 @@ impl Transfer<'_> {
         original: &OriginalVersion,
     ) -> Result<Option<String>, ReplicationFailure> {
         self.destination_bucket.check_versioning().await?;
-        // MinIO returns no id in two cases although versioning is enabled. First, it adds no delete
-        // marker to a key without a current version. Second, it stores a key that ends with a slash
-        // only as a null version.
+        // Versioning is enabled, but MinIO still returns no id in two cases:
+        //
+        // - It adds no delete marker to a key that has no current version.
+        // - It stores a key that ends with a slash only as a null version.
         if matches!(original, OriginalVersion::DeleteMarker { .. }) {
             return Ok(None);
         }
@@ -186,10 +190,12 @@ impl Transfer<'_> {
 
     /// Returns the version id under which to look up the replica in another tenfour cluster.
     ///
-    /// This is normally the plain S3 version id, which also matches if the version was imported
-    /// from that cluster. The id `null` is ambiguous, because the destination may have a different
-    /// null version. If that version's ETag does not match, returns the long form of the id, which
-    /// includes the version's sort position.
+    /// This is normally the plain S3 version id. That id also finds the version if we originally
+    /// imported it from that cluster.
+    ///
+    /// The id `null` is ambiguous, because the destination may have a different null version.
+    /// Unless the ETags match, this returns the long form of the id, which includes the version's
+    /// sort position.
     async fn replica_id_at_tenfour(
         &self,
         original: &OriginalVersion,
@@ -214,8 +220,9 @@ impl Transfer<'_> {
         Ok(has_usable_source_id.then(|| version_id.to_string()))
     }
 
-    /// Whether the version's S3 version id cannot refer to a different version at the destination.
-    /// Only `null` can be ambiguous.
+    /// Whether the original's S3 version id is safe to look up at the destination. Only the id
+    /// `null` could refer to a different version there. It counts as unambiguous if the ETags
+    /// match.
     async fn has_unambiguous_id(
         &self,
         original: &OriginalVersion,
@@ -235,9 +242,11 @@ impl Transfer<'_> {
         })
     }
 
-    /// Whether this version was imported from the destination, and the destination's newest version
-    /// is a newer one that was also imported. `has_newer_replica` misses this case: the queue
-    /// learns the newer version's replica id only after that version's own task has run.
+    /// Whether this version was imported from the destination, and a newer imported version is the
+    /// newest one there.
+    ///
+    /// `has_newer_replica` misses this case. The queue learns the newer version's id at the
+    /// destination only after that version's own task has run.
     async fn has_newer_imported_version(
         &self,
         newest_version: Option<&ListedVersion>,
@@ -258,7 +267,8 @@ impl Transfer<'_> {
         }
     }
 
-    /// Whether `candidate`, a version at a store other than tenfour, has the content of `original`.
+    /// Whether `candidate` has the content of `original`. `candidate` is a version in a store other
+    /// than tenfour.
     async fn is_replica(
         &self,
         candidate: &ListedVersion,
@@ -327,7 +337,8 @@ impl Transfer<'_> {
                 },
             ) => {
                 let replica_head = ObjectHead::parse(&response)?;
-                // Other stores compute their own ETags, which differ under encryption.
+                // Compare ETags only at a tenfour destination. Other stores compute their own
+                // ETags, which differ under encryption.
                 if !self.destination_bucket.keeps_identity()
                     || replica_head.etag == Some(manifest.etag)
                 {

@@ -1,5 +1,6 @@
-//! Uploads an object version's data to the replication destination. A multipart version is uploaded
-//! with its original part boundaries, which preserves its ETag and checksum.
+//! Uploads an object version's data to the bucket that it is replicated to (the destination). A
+//! multipart version is uploaded with its original part boundaries, which preserves its ETag and
+//! checksum.
 
 use super::claim::Claim;
 use super::destination::{DestinationBucket, VERSION_ID_HEADER};
@@ -20,12 +21,12 @@ use tenfour_types::xml::{element_text, has_complete_root};
 use tenfour_types::{Checksum, Manifest, Scaled as _};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Maximum number of one version's parts in flight.
+/// Maximum number of parts of one version that are uploaded at once.
 const PARTS_IN_FLIGHT_MAX: usize = 4;
 /// Maximum number of attempts per part. Parts are retried so that a short outage does not restart a
 /// large upload.
 const PART_ATTEMPTS_MAX: u32 = 5;
-/// Delay before the second attempt. Doubles with each further attempt.
+/// Delay before the first retry of a part. It doubles with each further retry.
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 /// A request fails if the destination neither accepts data nor responds for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -193,7 +194,8 @@ impl ReplicaUpload<'_> {
         ))
     }
 
-    /// Aborts a multipart upload. A failure only wastes space at the destination.
+    /// Aborts a multipart upload. A failure is only logged, because it merely wastes space at the
+    /// destination.
     async fn abort_multipart_upload(&self, upload_id: &str) {
         let request = self.request(Method::DELETE).query("uploadId", upload_id);
         if let Err(error) = request.send().await {
@@ -254,8 +256,8 @@ impl ReplicaUpload<'_> {
     }
 }
 
-/// Adds a checksum header, so that the destination can verify the body. The signature does not
-/// cover a streamed body.
+/// Adds a checksum header, so that the destination can verify the body. This is needed because the
+/// request's signature does not cover a streamed body.
 fn with_checksum<'a>(request: Request<'a>, checksum: Option<&Checksum>) -> Request<'a> {
     match checksum {
         Some(Checksum { kind, value, .. }) => {

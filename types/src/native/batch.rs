@@ -1,12 +1,13 @@
-//! Batches in the native protocol: [`Operation::GetMany`](super::Operation::GetMany) and
-//! [`Operation::PutMany`](super::Operation::PutMany).
+//! Batch requests in the native RDMA protocol: [`Operation::GetMany`](super::Operation::GetMany)
+//! and [`Operation::PutMany`](super::Operation::PutMany). Each item of a batch reads or writes one
+//! object.
 //!
 //! The request states the number of items. The items follow in further messages. The gateway sends
 //! the items' results, in the same order, before its final reply.
 //!
 //! A gateway closes the connection when it receives an unknown message type, so a client must
-//! detect batch support first. It sends a HEAD request with [`PROBE_BUCKET_NAME`] as the bucket
-//! name. A gateway without batch support responds with `InvalidBucketName`.
+//! detect batch support first. To do so, the client sends a HEAD request with [`PROBE_BUCKET_NAME`]
+//! as the bucket name. A gateway without batch support responds with `InvalidBucketName`.
 
 pub use super::request::{ReadItem, WriteItem};
 pub use super::response::ItemResult;

@@ -1,9 +1,10 @@
-//! Per-block checksums of an object that a gateway has loaded into memory, for clients to read with
-//! one-sided RDMA. A client uses the checksums to validate a read of any range.
+//! Per-block checksums of an object that a gateway has loaded into memory. Clients read that memory
+//! with one-sided RDMA, and use the checksums to validate any range.
 //!
-//! Each table entry depends on the block's position and on a random seed that is chosen when the
-//! object is loaded. If the gateway reuses the memory for another object, the client still holds
-//! the old seed. The new data then fails the check, even against the new object's table.
+//! The checksum table has one entry per block. Each entry also depends on the block's position and
+//! on a random seed, which is chosen when the object is loaded. If the gateway reuses the memory
+//! for another object, the client still holds the old seed. The new data then fails the check, even
+//! against the new object's table.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
@@ -13,10 +14,11 @@ const BLAKE3_ENTRY_BYTES: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BlockChecksumKind {
-    /// A block's entry is the state of a running CRC-64/NVME at the end of that block, XORed with
-    /// the seed. The initial state is the seed. A run of consecutive blocks can therefore be
-    /// checked in one pass, from just two entries: that of the preceding block and that of the
-    /// run's last block.
+    /// A running CRC-64/NVME over the object, with the seed as its initial state. A block's entry
+    /// is the CRC state at the end of that block, XORed with the seed.
+    ///
+    /// Consecutive blocks can therefore be checked in one pass. The check starts from the entry
+    /// before the first block, and must end at the entry of the last block.
     Crc64,
     /// An entry is the first 16 bytes of a keyed BLAKE3 hash of its block.
     Blake3,
@@ -69,7 +71,6 @@ fn blake3_entry(seed: u64, block_index: usize, block: &[u8]) -> [u8; BLAKE3_ENTR
 pub struct BlockChecksumTable<B> {
     pub kind: BlockChecksumKind,
     pub seed: u64,
-    /// Size of the object in bytes.
     pub size: usize,
     pub entries: B,
 }
@@ -102,8 +103,8 @@ impl<B: AsRef<[u8]>> BlockChecksumTable<B> {
         range.start / block_bytes * block_bytes..end
     }
 
-    /// Starts a check of `byte_range`, a block-aligned byte range. Returns `None` unless this is a CRC
-    /// table that covers the range.
+    /// Starts checking the data in `byte_range`, which must be block-aligned. Returns `None` if
+    /// this is not a CRC table, or if the table does not cover the range.
     pub fn start_crc_check(&self, byte_range: Range<usize>) -> Option<CrcCheck> {
         if self.kind != BlockChecksumKind::Crc64 {
             return None;

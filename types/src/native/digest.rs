@@ -1,8 +1,9 @@
-//! The 32-byte digest of a transfer: either a BLAKE3 hash, or a fixed prefix followed by a
-//! CRC-64/NVME. The CRC form is allowed only if the gateway's greeting offers it.
+//! The 32-byte digest of transferred object data. It is either a BLAKE3 hash, or a fixed prefix
+//! followed by a CRC-64/NVME. The CRC form is allowed only if the gateway offers it during
+//! connection setup.
 //!
-//! A CRC detects corruption but not tampering, so gateways offer it only where nobody can modify
-//! the data in transit, or where the operator has declared the network trusted.
+//! A CRC detects corruption but not tampering. A gateway therefore offers it only if nobody can
+//! modify the data in transit, or if the operator has declared the network trusted.
 
 const CRC64_PREFIX: [u8; 24] = *b"tenfour CRC-64/NVME sum:";
 

@@ -99,8 +99,8 @@ impl FrameSigner {
         }
     }
 
-    /// Returns the header for the next message. The sequence number is not consumed until
-    /// [`FrameSigner::advance_sequence`], so an unsent message leaves no gap.
+    /// Returns the header for the next message. Call [`FrameSigner::advance_sequence`] once the
+    /// message is sent. A message that is never sent thus leaves no gap in the sequence.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
         let message_bytes = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
         let signed_prefix = FrameHeader::signed_prefix(message_bytes, self.next_sequence);
@@ -111,7 +111,7 @@ impl FrameSigner {
         Ok(header)
     }
 
-    /// Advances the sequence number after a message has been posted.
+    /// Advances the sequence number. Call after sending a message.
     pub fn advance_sequence(&mut self) {
         self.next_sequence += 1;
     }

@@ -1,16 +1,19 @@
-//! Messages for object handles. A handle pins one object version for repeated reads. A `Head` with
-//! [`super::VersionSelector::Open`] opens a handle. `Get`, `Head` and [`HandleOperation`]s refer to
-//! the handle with [`super::VersionSelector::Handle`].
+//! Messages for object handles. A handle pins one object version for repeated reads.
+//!
+//! To open a handle, the client sends a `Head` with [`super::VersionSelector::Open`]. Later `Get`,
+//! `Head` and [`HandleOperation`] requests refer to the handle with
+//! [`super::VersionSelector::Handle`].
 
 use crate::Remote;
 use serde::{Deserialize, Serialize};
 
 /// Error code for a handle that was closed or revoked, or belongs to another session.
 pub const NO_SUCH_HANDLE: &str = "NoSuchHandle";
-/// Error code for an object that cannot be loaded for one-sided reads. Its handle remains usable.
+/// Error code for an object that the gateway cannot load into memory for one-sided RDMA reads. The
+/// object's handle remains usable.
 pub const ONE_SIDED_UNAVAILABLE: &str = "OneSidedUnavailable";
-/// Number of bytes that one RDMA read grant covers. The client gets access to an object in the
-/// gateway's memory as a list of such grants. The last grant may be shorter.
+/// Number of bytes that one read grant covers. A grant gives the client RDMA access to a range of
+/// the gateway's memory. A larger object needs several grants, of which the last may be shorter.
 pub const BYTES_PER_READ_GRANT: usize = 1 << 30;
 /// Maximum size of an object that is loaded into the gateway's memory. This limit keeps the list of
 /// grants within one message.
@@ -25,15 +28,14 @@ pub enum HandleOperation {
     Close,
 }
 
-/// How a client accesses an object that is loaded into the gateway's memory, and the object's
-/// [table of block checksums](super::block_table).
+/// The client's access to a loaded object and to its [table of block
+/// checksums](super::block_table).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LoadedObjectAccess {
-    /// A memfd that holds the data followed by the checksum table. The gateway sends the memfd over
-    /// the socket of the shared-memory transport, tagged with `token`.
+    /// A memfd that holds the data followed by the checksum table. The gateway passes the memfd
+    /// over the socket of the shared-memory transport, and identifies it there by `memfd_token`.
     Mapped {
         token: u64,
-        /// Size of the memfd.
         bytes: u64,
     },
     /// RDMA read access to the data and to the checksum table, each split into consecutive ranges

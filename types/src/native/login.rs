@@ -43,8 +43,8 @@ const TRANSCRIPT_CONTEXT: &str = "tenfour S3 over RDMA login v1";
 const SESSION_TOKEN_SEPARATOR: &str = "?token=";
 /// Suffix of the nonce if the sender supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
-/// Prefix of the gateway's nonce if it accepts CRC digests on this connection. The login proofs
-/// cover the nonce, so the marker cannot be added in transit.
+/// Prefix of the gateway's nonce if the gateway accepts CRCs instead of BLAKE3 digests on this
+/// connection. The login proofs cover the nonce, so the marker cannot be added in transit.
 const CRC64_MARKER: [u8; 8] = *b"CRC64SUM";
 /// Prefix of the client's nonce if it supports direct reads, in which nodes write to the client
 /// without going through the gateway.
@@ -156,7 +156,7 @@ impl Wire for Login {
     const NAME: &'static str = "login";
 }
 
-/// The gateway's response to a login. This is the last message without a frame header.
+/// The gateway's response to a login. All later messages have a [frame header](super::frame).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LoginResponse {
     /// The login succeeded. Holds the proof that the gateway has the signing key; see
@@ -267,11 +267,11 @@ pub struct TransportBinding {
 }
 
 impl TransportBinding {
-    /// Creates the binding for a connection over the fabric provider `provider_name`.
-    /// `channel_binding` is set if the connection is encrypted.
+    /// Creates the binding for a connection over the transport `provider_name` (`shm`, `tcp` or
+    /// `verbs`). `channel_binding` is set if the connection is encrypted.
     ///
-    /// Returns `None` if the connection appears to have been downgraded: it is plaintext, although
-    /// this side wants encryption and the peer supports it.
+    /// Returns `None` if a downgrade attack is likely. That is the case if the connection is
+    /// plaintext, although this side wants encryption and the peer supports it.
     pub fn new(
         provider_name: &str,
         channel_binding: Option<[u8; 32]>,
@@ -298,9 +298,9 @@ impl From<u8> for TransportBinding {
 }
 
 impl LoginSecrets {
-    /// Hashes the login transcript: the greetings, the transport and `credential_scope` (access
-    /// key, date, region). For a plaintext connection, `transport` may be a bare
-    /// [`transport_code`].
+    /// Hashes the login transcript, which consists of the greetings, the transport and
+    /// `credential_scope`. The scope is the access key, date and region. For a plaintext
+    /// connection, `transport` may be just a [`transport_code`].
     pub fn new(
         signing_key: SigningKey,
         client_greeting: &Greeting,
@@ -370,8 +370,7 @@ impl LoginSecrets {
     }
 }
 
-/// Returns the code that identifies a fabric provider in the transcript, or 0 for an unknown
-/// provider.
+/// Returns the code that identifies a transport in the transcript, or 0 for an unknown transport.
 pub fn transport_code(provider_name: &str) -> u8 {
     match provider_name {
         "shm" => 1,

@@ -41,8 +41,8 @@ pub use response::{
 };
 pub use versions::VersionSelector;
 
-/// The key that the RDMA transport uses for its handshake with external clients. It is public and
-/// provides no security; the login that follows the handshake authenticates the client.
+/// The key that the RDMA transport uses for its handshake with external clients. The key is public
+/// and provides no security. Clients are authenticated by the login that follows the handshake.
 pub const PUBLIC_HANDSHAKE_KEY: [u8; 32] = *b"tenfour S3 door: not a secret!!!";
 /// Error text with which a gateway rejects new requests (as `ServiceUnavailable`) while it shuts
 /// down. A client switches gateways when it receives this exact text. A `ServiceUnavailable` with
@@ -55,19 +55,19 @@ pub const VERSION: u8 = 1;
 pub const FRAME_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of a message without the frame header, bytes.
 pub const FRAME_BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
-/// Size of a request slot, bytes. A slot is a gateway buffer into which the client writes the frame
-/// header, message and object bytes of a small PUT.
+/// Size of a request slot, bytes. A request slot is a gateway buffer that receives a whole small
+/// PUT. The client writes the frame header, the message and the object data into it.
 pub const REQUEST_SLOT_BYTES: usize = 64 << 10;
-/// Alignment of the object bytes that follow the message in a slot.
+/// Alignment of the object data in a request slot.
 pub const SLOT_ALIGN_BYTES: usize = 64;
 /// Maximum number of request slots per connection.
 pub const REQUEST_SLOTS_MAX: usize = 4;
-/// Maximum outstanding requests per connection.
+/// Maximum number of outstanding requests per connection.
 pub const REQUESTS_MAX: usize = 64;
 /// Maximum object bytes in one chunk. In a push-mode PUT, the client writes the body into a series
 /// of gateway buffers, called chunks. The client must fill every chunk except the last.
 pub const CHUNK_BYTES: usize = 512 << 10;
-/// Maximum number of chunks granted at the same time for one PUT.
+/// Maximum number of chunks that the gateway offers to the client at the same time for one PUT.
 pub const GRANTED_CHUNKS_MAX: usize = 4;
 /// Maximum number of client memory ranges in a pull-mode PUT, where the gateway reads the body from
 /// the client's memory.
@@ -85,8 +85,8 @@ pub const LOGIN_FIELD_BYTES_MAX: usize = crate::limits::ACCESS_KEY_BYTES_MAX;
 /// Longest session token in a login, bytes.
 pub const SESSION_TOKEN_BYTES_MAX: usize = 12 << 10;
 
-/// Returns the offset of the object data in a slot. The data follows the frame header and the
-/// message, at the next multiple of [`SLOT_ALIGN_BYTES`].
+/// Returns the offset of the object data in a request slot. The data follows the frame header and
+/// the message, at the next multiple of [`SLOT_ALIGN_BYTES`].
 pub const fn slot_body_offset(message_bytes: usize) -> usize {
     (HEADER_BYTES + message_bytes).next_multiple_of(SLOT_ALIGN_BYTES)
 }

@@ -1,4 +1,8 @@
-//! Messages from a client to a gateway.
+//! Messages from a client to a gateway in the native RDMA protocol.
+//!
+//! To *grant* memory is to give the peer RDMA access to it. A *request slot* is a granted gateway
+//! buffer into which the client can write one request. The gateway's *greeting* is its first
+//! message on a connection, and lists the optional features that it supports.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use crate::direct::ChunkGrant;
@@ -10,37 +14,33 @@ use zeroize::Zeroize as _;
 /// A message to a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToGateway {
-    /// A request. The client sends it as an RDMA SEND, or writes it to the start of a request slot
-    /// (a buffer that the gateway has granted). In a slot, the data of a small object may follow
-    /// the request.
+    /// A request. The client sends it as an RDMA SEND, or writes it to the start of a request slot.
+    /// In a slot, the data of a small object may follow the request.
     Request {
         /// Unique among the connection's outstanding requests.
         id: u32,
         request: Request,
     },
-    /// The client has finished writing object data into a granted chunk.
+    /// The client has finished writing one chunk of a PUT's body into gateway memory.
     Written {
-        /// Request id of the PUT.
         id: u32,
         /// The chunk number from [`super::ToClient::WriteHere`].
         chunk_number: u32,
     },
     /// Continues the part list of an [`Operation::CompleteUpload`].
     MoreParts {
-        /// Request id.
         id: u32,
         /// At most [`super::PARTS_PER_MESSAGE_MAX`].
         parts: Vec<NamedPart>,
     },
     /// Allows the gateway to send more messages of a listing (flow control).
     MoreEntries {
-        /// Request id.
         id: u32,
         /// Number of additional messages allowed.
         message_count: u32,
     },
     /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over
-    /// encrypted connections; every gateway that supports connection encryption also supports this
+    /// encrypted connections. Every gateway that supports connection encryption also supports this
     /// message.
     RequestWithKey {
         /// Unique among the connection's outstanding requests.
@@ -49,15 +49,15 @@ pub enum ToGateway {
         request: Request,
         key: CustomerKey,
     },
-    /// The next items of the [`Operation::GetMany`] request with this `id`.
+    /// The next items of an [`Operation::GetMany`] request.
     ReadItems { id: u32, items: Vec<ReadItem> },
-    /// The next items of the [`Operation::PutMany`] request with this `id`.
+    /// The next items of an [`Operation::PutMany`] request.
     WriteItems { id: u32, items: Vec<WriteItem> },
     /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read, in which
     /// nodes write to the client's memory. Sent only after [`super::ToClient::DirectReads`].
     DirectRequest { id: u32, request: Request },
-    /// The response to [`super::ToClient::Assign`]: write access to the client's memory for each
-    /// assigned chunk. An empty list cancels the read.
+    /// The response to [`super::ToClient::Assign`] in a direct read. Grants write access to the
+    /// client's memory for each chunk listed there. An empty list cancels the read.
     Grants { id: u32, grants: Vec<ChunkGrant> },
 }
 
@@ -108,7 +108,8 @@ pub fn decode(bytes: &[u8]) -> Result<ToGateway, DecodeError> {
 /// An S3 request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Request {
-    /// The bucket name, with an optional [version selector](super::VersionSelector).
+    /// The bucket name. It may end in a suffix that selects an object version
+    /// ([`super::VersionSelector`]).
     pub bucket: String,
     /// The object key; empty for a listing.
     pub key: String,
@@ -177,14 +178,15 @@ pub enum Operation {
     CreateUpload {
         /// Standard headers and user metadata, with lower-case names.
         headers: Headers,
-        /// The checksum algorithm, and whether it is a full-object checksum.
+        /// The checksum algorithm, and a flag that is true for a full-object checksum and false for
+        /// a composite one.
         checksum: Option<(ChecksumKind, bool)>,
     },
     /// Stores a part.
     UploadPart {
-        /// The upload id returned by `CreateUpload`.
+        /// As returned by `CreateUpload`.
         upload: String,
-        /// The part number, 1 to 10,000.
+        /// From 1 to 10,000.
         number: u32,
         content: Content,
     },
@@ -280,7 +282,7 @@ pub enum IfRange {
     Date(i64),
 }
 
-/// A condition on the existing object, checked when the write is applied.
+/// A condition on the existing object, checked when the write is committed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Precondition {
     /// Unconditional.
@@ -306,8 +308,8 @@ pub struct Content {
     pub md5: Option<[u8; 16]>,
     /// A checksum to verify and store.
     pub checksum: Option<Checksum>,
-    /// The algorithm to use if no checksum is given; `None` selects the gateway's default
-    /// (CRC-64/NVME).
+    /// The algorithm with which the gateway computes a checksum if `checksum` is `None`. The
+    /// default is CRC-64/NVME.
     pub checksum_kind: Option<ChecksumKind>,
     pub mode: TransferMode,
 }

@@ -1,4 +1,5 @@
-//! Messages from a gateway to a client.
+//! Messages from a gateway to a client in the native RDMA protocol. To *grant* memory is to give
+//! the peer RDMA access to it.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use crate::direct::{Chunk, DirectReadOffer};
@@ -11,18 +12,16 @@ use std::fmt;
 pub enum ToClient {
     /// The first message after the login.
     Welcome(Welcome),
-    /// Grants gateway memory for the next chunk of a PUT whose body the client pushes. Chunks are
-    /// numbered from 0 and filled in order. The client writes as many of the object's remaining
-    /// bytes as fit to the start of `remote`. It then sends [`super::ToGateway::Written`].
+    /// Grants gateway memory for the next chunk of a PUT's body. Chunks are numbered from 0 and
+    /// filled in order. The client fills `remote` from its start, until it is full or the body
+    /// ends. The client then sends [`super::ToGateway::Written`].
     WriteHere {
-        /// Request id of the PUT.
         id: u32,
         chunk_number: u32,
         remote: Remote,
     },
     /// A batch of listing entries, in order.
     Entries {
-        /// Request id.
         id: u32,
         /// Never empty.
         entries: Vec<Entry>,
@@ -30,7 +29,6 @@ pub enum ToClient {
     /// The final response to a request. After sending it, the gateway no longer accesses any memory
     /// granted for the request.
     Reply {
-        /// Request id.
         id: u32,
         /// Renews the client's write access to the [`RequestSlot`] in which the request arrived.
         /// The gateway has revoked the previous access, so the client cannot reuse the slot before
@@ -44,21 +42,20 @@ pub enum ToClient {
     /// The gateway is closing the connection. Outstanding requests may or may not have taken
     /// effect.
     Closing(Refusal),
-    /// Like `Entries`, for a request with a [version selector](super::VersionSelector).
+    /// A batch of entries of a version listing, in order.
     Versions {
-        /// Request id.
         id: u32,
         /// Never empty.
         entries: Vec<VersionEntry>,
     },
-    /// The client must stop one-sided reads through these object handles, because the gateway is
-    /// about to revoke access to the objects' memory. A handle may still be open; the client finds
-    /// out with its next request on that handle.
+    /// The client must stop one-sided RDMA reads through these object handles, because the gateway
+    /// is about to revoke access to the objects' memory. The handles are not necessarily closed.
+    /// The client's next request on a handle shows whether it is still open.
     Withdrawn { handle_ids: Vec<u64> },
-    /// The results of the next items of the [batch](super::batch) request with this `id`.
+    /// The results of the next items of a [batch](super::batch) request.
     ItemResults { id: u32, results: Vec<ItemResult> },
-    /// Offers direct reads, in which nodes write to the client's memory. Precedes `Welcome`, and is
-    /// sent only if the client's greeting announces support for direct reads.
+    /// Offers direct reads, in which storage nodes write to the client's memory. Precedes
+    /// `Welcome`. Sent only if the client announced support for direct reads when it connected.
     DirectReads(DirectReadOffer),
     /// The endpoints on which a node accepts client connections. Precedes the first `Assign` that
     /// names the node.
@@ -73,8 +70,8 @@ pub enum ToClient {
     /// chunk is assigned a second time, the first node has failed, and the client must revoke that
     /// node's access.
     Assign { id: u32, chunks: Vec<Chunk> },
-    /// Reports that consecutive chunks, starting at `offset`, have been written, and gives their
-    /// digests.
+    /// Reports that consecutive chunks of a direct read have been written, starting at `offset`.
+    /// Holds one digest per chunk.
     Delivered {
         id: u32,
         offset: u64,
@@ -112,7 +109,8 @@ pub struct Welcome {
     pub transport: String,
 }
 
-/// Gateway memory to which a client may WRITE one request, with `index` as the immediate data.
+/// Gateway memory that receives one request at a time. The client sends the request with an RDMA
+/// WRITE whose immediate data is `index`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RequestSlot {
     pub index: u16,
@@ -156,7 +154,6 @@ pub enum Response {
     },
     /// A multipart upload was created.
     UploadCreated {
-        /// The upload id.
         upload: String,
     },
     /// A multipart upload was completed.
@@ -167,12 +164,13 @@ pub enum Response {
     },
     /// A multipart upload was aborted.
     Aborted,
-    /// Like `Stored`, for a request with a [version selector](super::VersionSelector).
+    /// Like `Stored`, but with the version id. Sent if the request had a [version
+    /// selector](super::VersionSelector).
     VersionStored {
         etag: ETag,
         /// The checksums that were verified or computed.
         checksums: Vec<Checksum>,
-        /// The version id; `None` in an unversioned bucket.
+        /// `None` in an unversioned bucket.
         version: Option<String>,
     },
     /// Like `Deleted`, for a request with a version selector.
@@ -180,7 +178,7 @@ pub enum Response {
         /// The id of the new delete marker or of the deleted version; `None` in an unversioned
         /// bucket.
         version: Option<String>,
-        /// Whether `version` is a delete marker.
+        /// Whether the new or deleted version is a delete marker.
         is_marker: bool,
     },
     /// Like `Completed`, for a request with a version selector.
@@ -188,10 +186,10 @@ pub enum Response {
         etag: ETag,
         /// `None` if an earlier request had already completed the upload.
         checksum: Option<Checksum>,
-        /// The version id; `None` in an unversioned bucket.
+        /// `None` in an unversioned bucket.
         version: Option<String>,
     },
-    /// A handle was opened.
+    /// An object handle was opened. It pins one object version for repeated reads.
     Opened { handle: u64, object: ObjectInfo },
     /// The handle's object has been loaded into the gateway's memory, and is ready for one-sided
     /// reads.

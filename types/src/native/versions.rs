@@ -1,5 +1,6 @@
-//! The version selector of a request: a suffix of the bucket name, in URL query syntax, that
-//! selects an object version. Examples are `photos?versions` and `photos?versionId=…`.
+//! Version selectors in the native RDMA protocol. A request selects an object version by appending
+//! a suffix, in URL query syntax, to its bucket name. Examples are `photos?versions` and
+//! `photos?versionId=…`.
 //!
 //! A name with a selector is not a valid bucket name, so a gateway without versioning support
 //! responds with `InvalidBucketName` and keeps the connection open.
@@ -12,15 +13,16 @@ const HANDLE_QUERY: &str = "handle";
 /// Selects the object versions that a request applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum VersionSelector<'a> {
-    /// The current version.
+    /// Selects the current version. Has no suffix.
     #[default]
     None,
-    /// Selects the current version, and asks for version ids in the responses to writes. A listing
-    /// returns all versions.
+    /// Like `None`, but responses to writes include the version id, and a listing returns all
+    /// versions.
     ReportVersions,
     /// The version with this id.
     Id(&'a str),
-    /// With `Head`: opens a handle for the version with this id, or for the current one.
+    /// Makes a `Head` request open a handle, which pins a version for repeated reads. Holds the
+    /// version id, unless the current version is meant.
     Open(Option<&'a str>),
     /// The object version pinned by this handle. The handle must have been opened in the same
     /// session.
@@ -28,7 +30,7 @@ pub enum VersionSelector<'a> {
 }
 
 impl<'a> VersionSelector<'a> {
-    /// Returns the request's bucket field with this selector appended.
+    /// Appends this selector to the bucket name. The result is the request's bucket field.
     pub fn append_to(self, bucket: &str) -> String {
         match self {
             Self::None => bucket.to_owned(),

@@ -16,7 +16,8 @@ use super::{
 };
 use thiserror::Error;
 
-/// Maximum size of one transfer in `hipobj-rc-v2`, the protocol of AMD's hipObject client, bytes.
+/// Maximum size of one transfer, in bytes, in `hipobj-rc-v2`. That is the protocol of AMD's
+/// hipObject client.
 pub const HIPOBJ_BYTES_MAX: u64 = (1 << 31) - 1;
 
 /// Names and values of the HTTP headers to send.
@@ -31,13 +32,13 @@ pub enum ControlError {
     /// A header is missing.
     #[error("missing RDMA control header {0}")]
     Missing(&'static str),
-    /// A header has an invalid value.
+    /// A header has an invalid value. Holds the header's name and the expected format.
     #[error("invalid RDMA control header {0}: expected {1}")]
     Malformed(&'static str, &'static str),
     /// A header holds an invalid queue pair descriptor, session id or packet sequence number.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// The queue pair does not use RC transport.
+    /// The queue pair does not use the reliable connection (RC) transport.
     #[error(
         "the queue pair uses DC transport, but this request requires a reliable connection (RC)"
     )]
@@ -93,7 +94,8 @@ impl Connect {
 pub struct ConnectResponse {
     /// Identifies the connection or transfer in later requests.
     pub session: SessionId,
-    /// The gateway's queue pair. For a `hipobj-rc-v2` PUT, includes the memory to write to.
+    /// The gateway's queue pair. For a `hipobj-rc-v2` PUT, this token also describes the gateway
+    /// memory that the client writes to.
     pub queue_pair: QueuePairToken,
     /// The gateway's initial packet sequence number.
     pub psn: Psn,
@@ -216,7 +218,7 @@ impl PrepareRequest {
     }
 }
 
-/// A request that tells the gateway that the client is ready for a prepared transfer.
+/// Tells the gateway to start a transfer that was set up with a [`PrepareRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadyRequest {
     pub session: SessionId,
@@ -224,9 +226,9 @@ pub struct ReadyRequest {
     pub cookie: u32,
     /// The client's queue pair number, if it was not sent in `PrepareRequest`.
     pub queue_pair_number: Option<u32>,
-    /// Address of the client's memory; only for a GET.
+    /// Address of the client's memory. Used only for a GET.
     pub address: u64,
-    /// Remote key of that memory.
+    /// Used with `address`.
     pub key: u32,
 }
 

@@ -19,7 +19,6 @@ use std::str::FromStr;
 pub struct DcDescriptor {
     pub address: u64,
     pub bytes: u32,
-    /// The remote key.
     pub key: u32,
     /// The port's local identifier.
     pub lid: u16,
@@ -33,8 +32,8 @@ pub struct DcDescriptor {
 }
 
 impl DcDescriptor {
-    /// Returns the address and length of the buffer to transfer. That is `appended_buffer` if it
-    /// lies within the registered memory (`address` and `bytes`), and otherwise the whole
+    /// Returns the address and length of the buffer to transfer. Uses `appended_buffer` if it lies
+    /// within the registered memory, which `address` and `bytes` describe. Otherwise uses the whole
     /// registered memory.
     ///
     /// Returns `None` if the buffer is empty or extends beyond the address space.
@@ -144,7 +143,6 @@ pub struct RcToken {
     pub address: u64,
     /// Length in bytes, never zero. For a PUT, this is the object size.
     pub bytes: u64,
-    /// The remote key.
     pub key: u32,
 }
 
@@ -211,7 +209,7 @@ pub struct QueuePairToken {
     pub transport: QueuePairTransport,
     pub number: u32,
     pub gid: [u8; 16],
-    /// The remote key of the memory.
+    /// Grants access to the memory that `address` and `bytes` describe.
     pub key: u32,
     pub address: u64,
     pub bytes: u64,
@@ -239,8 +237,8 @@ impl QueuePairToken {
         }
     }
 
-    /// Whether the GID is all zeros, which some clients send to mean that they use the same RDMA
-    /// device as the gateway.
+    /// Whether the GID is all zeros. Some clients send a zero GID to indicate that they use the
+    /// same RDMA device as the gateway.
     pub fn has_zero_gid(&self) -> bool {
         self.gid == [0; 16]
     }

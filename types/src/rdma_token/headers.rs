@@ -1,10 +1,12 @@
-//! HTTP header names and request paths of the S3 over RDMA extensions. Control requests are the
-//! requests that set up or end an RDMA connection or transfer.
+//! HTTP header names and request paths of the S3 over RDMA extensions.
+//!
+//! A control request sets up or ends an RDMA connection or transfer. A prepared transfer is one
+//! that a client has set up but not started.
 
-/// A memory or queue pair descriptor.
+/// Describes the client's memory or queue pair.
 pub const TOKEN: &str = "x-amz-rdma-token";
-/// The outcome of the RDMA request as an HTTP status: `200`, `206` or `501`. A response that sets
-/// up a connection has `200:` followed by the gateway's queue pair.
+/// The outcome of the RDMA request as an HTTP status: `200`, `206` or `501`. In a response that
+/// sets up a connection, the value is `200:` followed by the gateway's queue pair.
 pub const REPLY: &str = "x-amz-rdma-reply";
 /// Number of bytes transferred, decimal.
 pub const BYTES_TRANSFERRED: &str = "x-amz-rdma-bytes-transferred";

@@ -1,13 +1,14 @@
-//! Formats for moving the data of HTTP S3 requests over RDMA. Clients of several vendors describe
-//! their memory in the `x-amz-rdma-token` header. Some first set up a reliable connection (RC) with
-//! [`control`] messages.
+//! Formats for moving the data of HTTP S3 requests over RDMA. A client describes its memory in the
+//! `x-amz-rdma-token` header, in a format that depends on its vendor. Some clients first set up a
+//! reliable connection (RC) with [`control`] messages.
 //!
-//! The formats are taken from public sources (NVIDIA's cuObject documents, NooBaa's design, AMD's
-//! hipObject, elbencho's `tools/s3rdma`). Where the sources differ, all variants are accepted.
-//! Numbers are hexadecimal unless noted; they are written in lower case and parsed in either case.
-//! This module does no I/O, and no decoder panics or allocates more than the size of its input.
+//! The formats are taken from NVIDIA's cuObject documents, NooBaa's design, AMD's hipObject and
+//! elbencho's `tools/s3rdma`. Where these sources differ, all variants are accepted.
 //!
-//! Invariant: every decoded value round-trips through its text form.
+//! Numbers are hexadecimal unless noted. They are written in lower case and parsed in either case.
+//! Every decoded value round-trips through its text form.
+//!
+//! This module does no I/O. No decoder panics, or allocates more than the size of its input.
 
 pub mod control;
 mod descriptor;
@@ -51,7 +52,7 @@ pub enum TokenError {
         /// Number of colon-separated fields.
         fields: usize,
     },
-    /// A field has an invalid value.
+    /// A field has an invalid value. Holds the field's name and the expected format.
     #[error("invalid {0} in the RDMA descriptor: expected {1}")]
     Field(&'static str, &'static str),
     /// The buffer is empty, or extends beyond the address space.

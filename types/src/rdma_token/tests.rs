@@ -344,8 +344,8 @@ fn invalid_control_headers_are_rejected_with_specific_errors() {
         parse_with_header(TOKEN, Some(&dc_queue_pair)),
         Err(ControlError::NotReliable)
     );
-    // An all-zero GID means that the client uses the gateway's RDMA device, so it is accepted even
-    // though the transport field says DC.
+    // An all-zero GID means that the client uses the gateway's RDMA device. Such a token is
+    // accepted even though its transport field says DC.
     assert!(
         parse_with_header(TOKEN, Some(&"0".repeat(88)))
             .is_ok_and(|prepare_request| prepare_request.queue_pair.has_zero_gid())

@@ -1,7 +1,7 @@
 //! Version ids. Most ids are assigned by this cluster. A *foreign* id was assigned by another S3
 //! store, and was kept when the version was imported.
 //!
-//! The `order` and `nonce` of an id together locate the version in its key's history. They are
+//! The `sequence` and `nonce` of an id together locate the version in its key's history. They are
 //! called the version's *position*.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
@@ -12,17 +12,17 @@ use std::str::FromStr;
 use thiserror::Error;
 
 const NULL_VERSION_ID: &str = "null";
-/// In the pagination marker of a version listing, separates an imported version's position from its
-/// foreign id.
+/// Separates an imported version's position from its foreign id in the pagination marker of a
+/// version listing.
 const LISTING_MARKER_SEPARATOR: char = '~';
-/// Set in the serialized `order` if a foreign id follows. `order` is serialized as a `u128` to make
-/// room for this bit. When the bit is clear, postcard encodes the `u128` exactly like a `u64`, so
-/// local ids keep the encoding of earlier releases.
+/// This bit is set in the serialized `sequence` if a foreign id follows. To make space for the bit,
+/// `sequence` is serialized as a `u128`. When the bit is clear, postcard encodes the `u128` exactly
+/// like a `u64`, so local ids keep the encoding of earlier releases.
 const FOREIGN_FLAG: u128 = 1 << 64;
 
 /// Identifies a version of a key. Clients see a local id as 32 hexadecimal digits, and an imported
-/// version under its foreign id. They see `null` for the version written while versioning was not
-/// enabled.
+/// version under its foreign id. A version written while versioning was not enabled (the null
+/// version) appears as `null`.
 ///
 /// Invariant: newer versions compare greater, and a key has at most one null version. Imported
 /// versions sort before all locally written ones, so a client's write stays the latest version even
@@ -31,8 +31,8 @@ const FOREIGN_FLAG: u128 = 1 << 64;
 pub struct VersionId {
     /// Increases with each version of the key. Imported versions are numbered separately.
     pub sequence: u64,
-    /// Random, to make ids unguessable. Two values are fixed: 0 for a null version, and 1 for an
-    /// imported version that is not a null version.
+    /// Random, to make ids unguessable. The exceptions are null versions, which use 0, and all
+    /// other imported versions, which use 1.
     pub nonce: u64,
     /// The id in the store from which the version was imported.
     pub foreign_id: Option<ForeignId>,
@@ -62,8 +62,8 @@ impl VersionId {
         self.nonce == 0
     }
 
-    /// Returns a sort key for the key's history: whether the version was written locally, and then
-    /// its `order`. Newer versions have a greater rank.
+    /// Returns a value by which a key's versions can be sorted: whether the version was written
+    /// locally, and then its `sequence`. Newer versions have a greater rank.
     pub const fn rank(self) -> (bool, u64) {
         (self.foreign_id.is_none(), self.sequence)
     }
@@ -77,8 +77,8 @@ impl VersionId {
         }
     }
 
-    /// Formats the id as a pagination marker for version listings. Unlike `Display`, always
-    /// includes the version's position, and parses back to exactly this id.
+    /// Formats the id as a pagination marker for version listings. Unlike the `Display` form, the
+    /// marker always includes the version's position, so it parses back to exactly this id.
     pub fn to_listing_marker(self) -> String {
         let position = format!("{:016x}{:016x}", self.sequence, self.nonce);
         match self.foreign_id {
@@ -232,17 +232,16 @@ impl fmt::Debug for ForeignId {
 /// A version id as given by a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VersionRef {
-    /// The key's null version, whatever its `order`.
+    /// The key's null version, whatever its `sequence`.
     Null,
     Id(VersionId),
-    /// An imported version, whatever its `order`.
+    /// An imported version, whatever its `sequence`.
     Foreign(ForeignId),
 }
 
 impl VersionRef {
     /// Returns the foreign id that has the same text as this reference. Even a `VersionRef::Id` may
-    /// name an imported version, because another tenfour cluster's ids have the same format as this
-    /// cluster's.
+    /// name an imported version, because ids from another tenfour cluster look like local ids.
     pub fn to_foreign_id(self) -> Option<ForeignId> {
         match self {
             Self::Null => None,
@@ -308,7 +307,7 @@ impl FromStr for VersionRef {
     }
 }
 
-/// Parses a version's `order` and `nonce` from 32 lower-case hexadecimal digits.
+/// Parses a version's `sequence` and `nonce` from 32 lower-case hexadecimal digits.
 fn parse_position(text: &str) -> Option<VersionId> {
     let is_valid = text.len() == 32
         && text

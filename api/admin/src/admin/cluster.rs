@@ -21,9 +21,11 @@ use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
 const OVERVIEW_TTL_MIN: Duration = Duration::from_secs(1);
-/// Collecting an overview is expensive in large clusters. An overview is therefore cached for at
-/// least this multiple of the time that collecting it took. An error is not cached; only the
-/// requests that were already waiting receive it.
+/// Collecting an overview is expensive in large clusters. If a collection takes time T, its result
+/// is therefore cached for at least T times this factor.
+///
+/// Errors are not cached. Only the requests that were waiting for a failed collection receive its
+/// error.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
 const DEFAULT_PAGE_SIZE: usize = 1000;
@@ -43,8 +45,8 @@ struct CachedOverview {
 }
 
 impl OverviewCache {
-    /// Returns the overview. Its `encryption_keys` field is read from `config` on every call, so
-    /// that key changes appear immediately.
+    /// Returns the overview as JSON. Its `encryption_keys` field is not cached but read from
+    /// `config`, so that changes to those keys appear immediately.
     pub async fn overview_json(
         &self,
         metadata: &Metadata,

@@ -1,5 +1,5 @@
-//! A gateway's recent traffic and the cluster's capacity over time, for the console's charts. The
-//! history is kept in memory, and is lost when the gateway restarts.
+//! Records a gateway's recent traffic and the cluster's capacity over time, for the web console's
+//! charts. The history is kept in memory, and is lost when the gateway restarts.
 
 use super::invalid_request;
 use crate::call::Parameters;
@@ -23,11 +23,11 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLES_PER_CAPACITY_QUERY: u64 = 6;
 /// The time spans that a chart can cover, in seconds: 15 minutes, an hour, a day and a week.
 const PERIODS_S: [u64; 4] = [900, 3600, 86_400, 604_800];
-/// Number of chart points in each entry of `PERIODS_S`.
+/// Number of points in the chart of each period.
 const POINTS_PER_PERIOD: u64 = 180;
 
-/// A snapshot of the gateway's S3 request counters, cumulative since startup, and of the cluster's
-/// capacity.
+/// A snapshot of the gateway's S3 request counters and of the cluster's capacity. The counters are
+/// cumulative since startup.
 #[derive(Clone, Debug, Default)]
 struct Sample {
     time_ms: u64,
@@ -44,8 +44,8 @@ struct Sample {
 }
 
 impl Sample {
-    /// Excludes admin API, health check, IAM and STS requests, so that the console's own polling is
-    /// not counted.
+    /// Builds a sample from the S3 request metrics. Excludes admin API, health check, IAM and STS
+    /// requests, so that the console's own polling is not counted.
     fn from_metrics(metrics: &RequestMetrics) -> Self {
         let excluded_operations = [Operation::Other.name(), Operation::Iam.name()];
         let mut sample = Self::default();
@@ -124,8 +124,8 @@ impl MetricsHistory {
         }
     }
 
-    /// Adds a sample to the queue of each period. A queue keeps the newest sample, and enough
-    /// evenly spaced older samples for `POINTS_PER_PERIOD` chart points.
+    /// Adds a sample to the queue of each period. A queue always ends with the newest sample. Its
+    /// older samples are thinned out to one per chart point, up to `POINTS_PER_PERIOD`.
     fn push(&self, sample_number: u64, sample: &Sample) {
         for (samples, period_s) in self.0.lock().iter_mut().zip(PERIODS_S) {
             let samples_per_point = period_s / POINTS_PER_PERIOD / SAMPLE_INTERVAL.as_secs();

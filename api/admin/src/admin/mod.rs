@@ -1,7 +1,7 @@
 //! `/-/admin/v1/…`: the JSON API for cluster status and operator actions.
 //!
-//! Requests are signed like IAM requests, with the service name `tenfour`. Only policies grant
-//! access; bucket ownership does not.
+//! Requests are signed with SigV4, for the service name `tenfour`. Only IAM policies grant access.
+//! Owning a bucket does not.
 
 mod cluster;
 mod command;
@@ -88,8 +88,8 @@ impl AdminState {
 /// An error response of the admin API.
 struct AdminError {
     error: ApiError,
-    /// If a safety check failed and can be overridden, the name of the request field that overrides
-    /// it.
+    /// Set if a safety check failed that the caller may override. Names the field of the request
+    /// body that overrides the check.
     override_field: Option<&'static str>,
 }
 
@@ -284,7 +284,8 @@ async fn authorize_and_dispatch(
     })
 }
 
-/// Returns the error for a backend that has no cluster, such as a mock.
+/// Returns the error for a gateway whose storage backend is not a real cluster, such as a mock in
+/// tests.
 fn no_cluster_error() -> ApiError {
     ApiError::new(
         "ServiceUnavailable",
@@ -304,7 +305,7 @@ fn invalid_request(message: impl Into<String>) -> ApiError {
     ApiError::new("InvalidRequest", 400, message.into())
 }
 
-/// Parses the `limit` query parameter, which must be in `1..=max`.
+/// Parses the `limit` query parameter, which must be in `1..=max_limit`.
 fn parse_limit(
     parameters: &super::call::Parameters,
     default_limit: usize,

@@ -1,5 +1,5 @@
-//! Admin endpoints for operator actions on nodes. They share their implementation with `tenfour
-//! admin node`.
+//! Admin endpoints that add, drain, replace and remove storage nodes, or return them to service.
+//! They share their implementation with the command `tenfour admin node`.
 
 use super::super::response::ApiError;
 use super::AdminError;
@@ -16,8 +16,10 @@ use tokio::task::spawn_blocking;
 #[derive(Clone, Copy, Deserialize, Default, Debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeActionOptions {
-    /// Proceed even if the action reduces redundancy or capacity. For the `remove` action, this
-    /// flag instead declares the node and its disks lost, and does not remove the node yet.
+    /// Proceed even if the action reduces redundancy or capacity.
+    ///
+    /// For the `remove` action, this flag has a different meaning. It declares the node and its
+    /// disks lost, and does not remove the node yet.
     force: bool,
     /// Proceed even if objects will be lost.
     accept_loss: bool,
@@ -35,8 +37,8 @@ pub async fn run_node_action(
     options: &NodeActionOptions,
 ) -> Result<String, AdminError> {
     let (metadata, options) = (metadata.clone(), *options);
-    // Computing the resulting data movement is slow in large clusters, so run the action on a
-    // blocking thread.
+    // The action computes how much data will have to move between disks. That is slow in large
+    // clusters, so run it on a blocking thread.
     let task = spawn_blocking(move || {
         Handle::current().block_on(dispatch_node_action(&metadata, node_id, action, options))
     });

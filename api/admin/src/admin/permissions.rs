@@ -35,8 +35,9 @@ fn is_cluster_action_allowed(
 }
 
 /// Returns the actions that the caller may perform on the bucket named by the `bucket` parameter.
-/// Without that parameter, returns the caller's IAM and cluster actions, and the actions that are
-/// allowed on at least one bucket.
+///
+/// Without that parameter, returns the IAM and cluster actions that the caller may perform, plus
+/// the S3 actions that it may perform on at least one bucket.
 pub fn allowed_actions(
     api: &ApiHandler,
     call: &Call,
@@ -107,8 +108,8 @@ impl PageCursor {
     }
 }
 
-/// Returns up to `limit` visible buckets, and the cursor of the next page. `buckets` must start
-/// after `cursor.last_visible_bucket`.
+/// Returns up to `limit` buckets that are visible to the caller, and the cursor of the next page.
+/// `buckets` must start after `cursor.last_visible_bucket`.
 fn find_page<'a>(
     buckets: impl Iterator<Item = &'a Bucket>,
     mut cursor: PageCursor,
@@ -141,9 +142,9 @@ fn find_page<'a>(
     (page, None)
 }
 
-/// Returns a page of the buckets that the caller may use. Callers with `tenfour:GetCluster` get all
-/// buckets. A bucket's usage is included only for its owner and for callers with
-/// `tenfour:GetCluster`.
+/// Returns a page of the buckets that the caller may use. A bucket's size and object count are
+/// included only if the caller owns it. A caller with `tenfour:GetCluster` gets all buckets, each
+/// with its size and object count.
 pub async fn usable_buckets(
     api: &ApiHandler,
     call: &Call,

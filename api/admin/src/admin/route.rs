@@ -13,7 +13,7 @@ pub enum Route {
     /// The OpenAPI description of this API.
     OpenApi,
     ClusterOverview,
-    /// This gateway's metrics.
+    /// This gateway's request counters and latencies since startup.
     TrafficMetrics,
     BucketUsage,
     /// This gateway's recent requests, from its audit log.
@@ -32,7 +32,7 @@ pub enum Route {
     NodeAction(NodeId, NodeAction),
 }
 
-/// An operator action on a node.
+/// An operator action on a storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeAction {
     /// Admit the node to the cluster, or cancel its drain.
@@ -43,7 +43,7 @@ pub enum NodeAction {
     Replace,
     /// Remove the node permanently.
     Remove,
-    /// Cancel the node's *out* mark, which excludes it from data placement.
+    /// Use the node for data placement again, after it was marked *out* (excluded from placement).
     ReturnToService,
 }
 

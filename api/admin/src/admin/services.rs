@@ -1,4 +1,4 @@
-//! Admin endpoints for metadata replicas and backups, and for reporting how the cluster was
+//! Admin endpoints that report the metadata service's replicas and backups, and how the cluster was
 //! deployed.
 
 use crate::response::ApiError;
@@ -8,8 +8,9 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_report::ReportError;
 
-/// How this gateway was deployed. The console assumes that the other processes were deployed in the
-/// same way, and suggests commands and files accordingly.
+/// How this gateway was deployed. The web console uses this to suggest which commands to run and
+/// which files to edit. It assumes that the cluster's other processes were deployed in the same
+/// way.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Deployment {

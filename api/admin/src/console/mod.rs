@@ -1,9 +1,10 @@
 //! Request handling for the web console's port. The port serves the console's pages without
 //! authentication. It also serves the S3, IAM, STS and admin APIs, which require authentication.
 //!
-//! The pages and the APIs share one origin, so that the pages need no cross-origin requests. Stored
-//! objects are served from that origin too, so their responses must enable the browser's sandbox.
-//! The browser gives a sandboxed object a unique origin, and runs none of its scripts.
+//! The pages and the APIs share one origin, so that the pages need no cross-origin requests. But
+//! stored objects are then served from that origin too, and could attack the console. Their
+//! responses therefore tell the browser to sandbox them. The browser gives a sandboxed object a
+//! unique origin, and runs none of its scripts.
 
 mod sign_in;
 
@@ -26,8 +27,8 @@ use tenfour_s3::HttpConfig;
 use tenfour_s3::query::Query;
 
 const PAGES_PREFIX: &str = "/-/console/";
-/// Content security policy of the pages: only resources from this gateway, and no inline scripts or
-/// styles.
+/// Content security policy of the console's pages. It allows only resources from this gateway, and
+/// no inline scripts or styles.
 const PAGE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
      media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
      form-action 'none'";
@@ -78,9 +79,11 @@ impl ConsoleHandler {
         }
     }
 
-    /// Serves a request for a console page or for the sign-in flow. Rejects a request that would
-    /// load a stored object as a script. Returns `None` for all other S3 and API requests, which
-    /// the caller must handle. `is_tls` says whether the browser used TLS.
+    /// Serves a request for a console page or for the sign-in flow. Also rejects a request that
+    /// would load a stored object as a script. Returns `None` to pass any other request on to the
+    /// S3 and admin APIs.
+    ///
+    /// `is_tls` says whether the browser used TLS.
     pub async fn serve_page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
         if is_browser_request_for_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
@@ -148,8 +151,8 @@ fn is_browser_request_for_root(parts: &Parts) -> bool {
         && Query::parse(parts.uri.query()).is_some_and(|query| query.parameter_count() == 0)
 }
 
-/// Whether the browser would run the response as a script. The gateway must reject such requests
-/// for stored objects itself. The content security policy cannot block them, because objects have
+/// Whether the browser would run the response as a script. The gateway must not serve a stored
+/// object to such a request. The content security policy cannot prevent that, because objects have
 /// the same origin as the console's own scripts.
 fn is_script_request(headers: &HeaderMap) -> bool {
     headers.get(SEC_FETCH_DEST).is_some_and(|destination| {
@@ -159,7 +162,8 @@ fn is_script_request(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Serves an asset. HTML is never cached, and other assets are revalidated by ETag.
+/// Serves one of the console's static files. HTML is never cached. Other files are revalidated by
+/// ETag.
 fn asset_response(asset: &'static Asset, request_headers: &HeaderMap) -> HttpResponse {
     let if_none_match = request_headers
         .get(IF_NONE_MATCH)

@@ -1,6 +1,6 @@
 //! Console sign-in with an OpenID Connect identity provider. The browser is redirected to the
-//! provider and comes back with an ID token. The console page then exchanges the token for
-//! credentials through STS.
+//! provider, and comes back with an authorization code. The gateway exchanges that code for an ID
+//! token. The console page then exchanges the token for credentials through STS.
 //!
 //! The gateway makes no access decision during sign-in, and stores no sign-in state. When the
 //! provider redirects the browser back, the gateway derives everything that it needs from a secret
@@ -91,7 +91,7 @@ impl SignInHandler {
         }
     }
 
-    /// Handles the browser's return from the provider: exchanges the authorization code for an ID
+    /// Handles the browser's return from the provider. Exchanges the authorization code for an ID
     /// token, and redirects to the console page with the token in the URL fragment.
     pub async fn handle_callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let finish_attempt = async {

@@ -20,8 +20,8 @@ const ATTEMPTS_MAX: usize = 10;
 /// How long a change waits for this gateway's earlier changes to finish.
 const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs an operation and commits its changes, if any. Returns once the changes are in effect on all
-/// gateways.
+/// Runs an IAM operation and commits its changes, if any. Runs it again if another change was
+/// committed in the meantime. Returns once the changes are in effect on all gateways.
 pub async fn run_and_commit(
     api: &ApiHandler,
     call: &Call,
@@ -101,9 +101,10 @@ async fn try_commit_change(
             }
             Err(error) => return Err(error.into()),
         }
-        // The conflict may be with this same change: an earlier attempt may have been committed,
-        // and its response lost. If the change is already applied, submit it again. That alters
-        // nothing, but the response confirms that the change is in effect on all gateways.
+        // The change may conflict only with itself, if an earlier attempt was committed but its
+        // response was lost. So if the change is already applied, submit it again at the new
+        // revision. That alters nothing, but the response confirms that the change is in effect on
+        // all gateways.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);
@@ -129,8 +130,8 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
             .all(|access_key| !config.users.contains_key(access_key))
 }
 
-/// Converts changes to the IAM directory into the payload of a `ChangeIdentities` command. Metadata
-/// group 0, which stores the cluster configuration, applies that command.
+/// Converts changes to the IAM directory into the payload of the metadata service's
+/// `ChangeIdentities` command.
 fn to_identity_change(
     changes: Changes,
     config: &Config,

@@ -1,8 +1,8 @@
 //! The IAM API: users, groups, roles and policies.
 //!
 //! Each operation receives a snapshot of the [`Directory`](tenfour_access::Directory), which holds
-//! all IAM entities. The operation either reads from it or returns changes to it. The caller is
-//! authorized before the operation runs, and the [`change`] module commits any changes afterwards.
+//! all IAM entities. An operation never modifies the snapshot. Instead it returns its changes, and
+//! the [`change`] module commits them. The caller is authorized before the operation runs.
 
 mod accounts;
 mod allowed;
@@ -44,7 +44,7 @@ type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
 /// Returns false if the call was signed with temporary credentials from `GetSessionToken` or
 /// `GetFederationToken`. If such a session could use IAM, it could create an access key that
-/// outlives the session. AWS allows such calls only with MFA.
+/// outlives the session. AWS restricts these sessions too, unless they were authenticated with MFA.
 pub fn may_use_iam(call: &Call) -> bool {
     !matches!(
         call.session.as_ref().map(|session| &session.subject),

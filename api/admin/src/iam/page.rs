@@ -6,8 +6,8 @@ use crate::response::{ApiError, Xml};
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1000;
 
-/// Renders one page of a list. `items` pairs each item with its name. Items are sorted by their
-/// names in lower case. The page's `Marker` is its last name, also in lower case.
+/// Renders one page of a list. `items` yields each item with its name. Items are sorted by name,
+/// ignoring case. The `Marker` for the next page is the last name on this page, in lower case.
 pub fn render_page<T>(
     ctx: &CallContext<'_>,
     list_element_name: &str,

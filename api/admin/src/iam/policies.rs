@@ -174,7 +174,7 @@ pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     )
 }
 
-/// `ListEntitiesForPolicy`: lists the users, groups and roles that use a policy.
+/// Lists the users, groups and roles that use a policy.
 pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (ctx.directory, requested_policy(ctx)?.arn());
     let usage_filter = ctx.get("PolicyUsageFilter");

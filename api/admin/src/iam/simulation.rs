@@ -75,7 +75,7 @@ fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
         matching_statements(policies_and_boundary, request)
             .into_iter()
             .partition(|statement| statement.is_allow);
-    // For an explicit deny, report only the `Deny` statements.
+    // For an explicit deny, report only the `Deny` statements that matched.
     let (decision, statements) = match (is_allowed, deny_statements.is_empty()) {
         (true, _) => ("allowed", allow_statements),
         (false, true) => ("implicitDeny", allow_statements),
@@ -87,9 +87,8 @@ fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     )
 }
 
-/// Renders the name and type of the policy that contains a statement. Both are parsed from
-/// `statement.policy`. That field is the human-readable label used in authorization decisions, such
-/// as `policy P of the user alice`.
+/// Renders the name and type of the policy that contains `statement`. Both are parsed from
+/// `statement.policy_name`, which is a human-readable label such as `policy P of the user alice`.
 fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
     let policy_label = statement
         .policy_name

@@ -8,8 +8,8 @@ use super::{
     accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
 };
 
-/// Each entry holds an operation's name, the kind of resource that its authorization checks, and
-/// its handler.
+/// Each entry holds an operation's name, the kind of resource on which the caller needs permission,
+/// and the operation's handler.
 pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     ("CreateUser", User, Change(users::create)),
     ("GetUser", User, Read(users::get)),

@@ -1,5 +1,6 @@
-//! The context in which an IAM operation runs: the call, the caller, and the directory of users,
-//! groups, roles and policies.
+//! The context in which an IAM operation runs: the API call, the caller, and the directory of
+//! users, groups, roles and policies. Also derives the resource ARN and the condition keys that are
+//! used to authorize the call.
 
 use crate::call::Call;
 use crate::caller;
@@ -14,8 +15,8 @@ use tenfour_ops::now_ms;
 const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// Maximum number of tags in a call that become `aws:RequestTag` condition keys. Ignoring further
-/// tags is safe, because every operation rejects a call that exceeds this limit.
+/// Only this many of a call's tags become `aws:RequestTag` condition keys. Ignoring the rest is
+/// safe, because every operation rejects a call that has more tags.
 const REQUEST_TAGS_MAX: usize = 50;
 
 /// Random values and a timestamp for entities that an operation creates. Generated once per call,
@@ -23,7 +24,7 @@ const REQUEST_TAGS_MAX: usize = 50;
 pub struct GeneratedValues {
     /// Creation time and unique id for a new entity.
     pub creation: CreationInfo,
-    /// A new access key id.
+    /// The id for a new access key.
     pub access_key: String,
     pub secret_key: String,
 }
@@ -49,8 +50,8 @@ fn random_string(alphabet: &[u8], length: usize) -> String {
     random_bytes.map(|byte| char::from(*byte)).collect()
 }
 
-/// The kind of resource that an operation's authorization checks. Each variant's comment names the
-/// call parameter that identifies the resource.
+/// The kind of resource on which the caller of an operation needs permission. Each variant's
+/// comment names the call parameter that identifies the resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResourceKind {
     /// No particular resource (`*`).
@@ -63,7 +64,7 @@ pub enum ResourceKind {
     Role,
     /// The policy in `PolicyArn`, or the policy being created.
     Policy,
-    /// The provider in `OpenIDConnectProviderArn`, or the provider being created.
+    /// The OpenID Connect provider in `OpenIDConnectProviderArn`, or the provider being created.
     Provider,
     /// The user who owns `AccessKeyId`.
     AccessKeyOwner,
@@ -88,7 +89,7 @@ pub struct CallContext<'a> {
     pub call: &'a Call,
     pub caller_identity: &'a Identity,
     pub directory: &'a Directory,
-    /// The configuration from which `directory` was built.
+    /// The cluster configuration from which `directory` was built.
     pub config: &'a Config,
     pub generated_values: &'a GeneratedValues,
 }
@@ -244,8 +245,8 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Returns the ARN in `parameter_name`. For a call that creates the resource, ignores the parameter
-    /// and returns `None`, because a new resource has no ARN yet.
+    /// Returns the value of the ARN parameter `parameter_name`. Returns `None` if the call creates
+    /// the resource, because a new resource has no ARN yet.
     fn existing_resource_arn(&self, parameter_name: &str) -> Option<String> {
         let is_create = matches!(
             &*self.call.operation_name,
@@ -279,9 +280,9 @@ impl<'a> CallContext<'a> {
         ))
     }
 
-    /// Returns the value of the `iam:PermissionsBoundary` condition key: the requested boundary if
-    /// the call sets one, and otherwise the stored boundary of the user or role. Returns `None` for
-    /// operations that do not support this key.
+    /// Returns the value of the `iam:PermissionsBoundary` condition key. If the call sets a
+    /// boundary, this is the requested one. Otherwise it is the stored boundary of the user or
+    /// role. Returns `None` for operations that do not support this key.
     fn permissions_boundary_arn(&self) -> Option<&str> {
         let directory = self.directory;
         match &*self.call.operation_name {

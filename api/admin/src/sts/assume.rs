@@ -1,4 +1,5 @@
-//! Implements `AssumeRole`: checks the role's trust policy, and issues a role session.
+//! Implements `AssumeRole`: checks the role's trust policy, and issues temporary credentials for
+//! the role (a role session).
 
 use super::super::ApiHandler;
 use super::super::call::{Call, Parameters};
@@ -16,12 +17,11 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::{Verdict, iam_directory};
 use tenfour_ops::sessions::SessionKeyring;
 
-/// Maximum session duration when a role session assumes another role (role chaining).
+/// Maximum session duration when the caller is itself in a role session (role chaining).
 const CHAINED_SESSION_SECONDS_MAX: u64 = 3600;
 const SESSION_SECONDS_MIN: u64 = 900;
 const SESSION_SECONDS_DEFAULT: u64 = 3600;
 
-/// Handles `AssumeRole`.
 pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.require_signer()?;
     let mut session_request = RoleSessionRequest::from_parameters(&call.parameters)?;
@@ -67,9 +67,10 @@ pub struct RoleSessionRequest<'a> {
     session_name: &'a str,
     pub tags: SessionTags,
     pub source_identity: Option<String>,
-    /// Condition keys that the new session inherits from the caller. If the caller has a session,
-    /// these are its transitive tags and its source identity. If the caller presents a web identity
-    /// token, these are claims from the token.
+    /// Condition keys that the new session inherits from the caller:
+    ///
+    /// - from a caller's session, its transitive tags and its source identity;
+    /// - from a web identity token, the token's claims.
     pub inherited_condition_keys: Vec<(String, String)>,
 }
 
@@ -116,7 +117,7 @@ pub struct AssumeRoleAttempt<'a> {
 pub struct AssumedRole {
     issued_credentials: IssuedCredentials,
     assumed_role_arn: String,
-    /// `role-id:session-name`.
+    /// Has the form `role-id:session-name`.
     assumed_role_id: String,
     source_identity: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! Issues temporary credentials. Their secret keys and tokens are derived from a cluster-wide
-//! secret, which is created on first use.
+//! Issues temporary credentials. Their secret keys and session tokens are derived from one
+//! cluster-wide secret, which is created on first use.
 
 use super::super::response::{ApiError, Xml};
 use std::sync::Arc;
@@ -26,21 +26,22 @@ pub struct CredentialsRequest {
     pub lifetime_seconds: u64,
     /// The text of each session policy.
     pub session_policies: Vec<String>,
-    /// Condition keys that the session carries.
+    /// IAM condition keys and their values, which apply to every request made with these
+    /// credentials.
     pub session_condition_keys: Vec<(String, String)>,
 }
 
-/// Issued credentials, ready for the response.
+/// Temporary credentials, in the form that an STS response needs.
 pub struct IssuedCredentials {
-    /// The `Credentials` element.
+    /// The content of the response's `Credentials` element.
     pub credentials_xml: Xml,
     /// The session token's length as a percentage of `TOKEN_BYTES_MAX`. Reported as
     /// `PackedPolicySize`.
     pub packed_size_percent: u64,
 }
 
-/// Returns the latest configuration and the session keyring, which holds the cluster-wide secret.
-/// First creates the secret if it does not exist yet.
+/// Returns the latest cluster configuration and the session keyring, which holds the cluster-wide
+/// secret. Creates the secret if it does not exist yet.
 pub async fn ensure_session_keyring(
     backend: &dyn Backend,
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
@@ -74,8 +75,8 @@ pub async fn ensure_session_keyring(
     ))
 }
 
-/// Issues temporary credentials. `config` is the configuration under which the call was authorized.
-/// The session token records its version.
+/// Issues temporary credentials. `config` must be the cluster configuration under which the call
+/// was authorized, because the session token records that configuration's version.
 pub fn issue_credentials(
     config: &Config,
     keyring: &SessionKeyring,

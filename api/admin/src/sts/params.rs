@@ -15,8 +15,8 @@ const POLICY_ARNS_MAX: usize = 10;
 const TAGS_MAX: usize = 50;
 /// Prefix of the condition keys for session tags.
 pub const PRINCIPAL_TAG_PREFIX: &str = "aws:PrincipalTag/";
-/// Condition key for the source identity. A chained session (one that another session created by
-/// assuming a role) always inherits it.
+/// Condition key for the source identity, which names the original caller. When a session assumes a
+/// role, the new (chained) session always inherits this key.
 pub const SOURCE_IDENTITY_KEY: &str = "aws:SourceIdentity";
 
 /// Builds a `ValidationError` in AWS's format.
@@ -28,8 +28,8 @@ pub fn validation_error(parameter_name: &str, value: &str, constraint: &str) -> 
     ApiError::new("ValidationError", 400, message)
 }
 
-/// Returns a required parameter that holds a name, which must consist of ASCII letters, digits and
-/// `+=,.@-_`.
+/// Returns the value of the required parameter `parameter_name`. The value must consist of ASCII
+/// letters, digits and `+=,.@-_`.
 pub fn parse_name<'a>(
     parameters: &'a Parameters,
     parameter_name: &str,
@@ -106,9 +106,8 @@ pub fn parse_policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError>
 
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct SessionTags {
-    /// All tags, as key-value pairs.
     pub pairs: Vec<(String, String)>,
-    /// Keys of the tags that chained sessions inherit.
+    /// Keys of the tags that are passed on when this session assumes a role.
     pub transitive_tag_keys: Vec<String>,
 }
 
@@ -136,7 +135,7 @@ impl SessionTags {
         .validated()
     }
 
-    /// Checks the tags against AWS's limits.
+    /// Returns the tags unchanged if they are within AWS's limits.
     pub fn validated(self) -> Result<Self, ApiError> {
         let validation_failure =
             |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
@@ -181,7 +180,8 @@ impl SessionTags {
         Ok(self)
     }
 
-    /// Adds the requested tags to a request's condition context.
+    /// Adds the condition keys that describe the requested tags, for authorizing the STS call
+    /// itself.
     pub fn add_to_context(&self, context: &mut Context) {
         for (key, value) in &self.pairs {
             context.add(&format!("aws:RequestTag/{key}"), value.clone());
@@ -192,8 +192,9 @@ impl SessionTags {
         }
     }
 
-    /// Returns the new session's condition keys: `inherited_keys`, one key per requested tag, and
-    /// the list of transitive tags. Fails if a requested tag would override an inherited tag.
+    /// Returns the new session's condition keys. These are `inherited_keys`, one `aws:PrincipalTag`
+    /// key per requested tag, and the list of transitive tag keys. Fails if a requested tag would
+    /// override an inherited tag.
     pub fn new_session_condition_keys(
         &self,
         inherited_keys: &[(String, String)],

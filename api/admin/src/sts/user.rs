@@ -36,8 +36,9 @@ pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
     Ok(Xml::default().text("Account", ACCOUNT_ID))
 }
 
-/// Returns the requested session duration, capped at `ROOT_SESSION_SECONDS_MAX` for root. Also
-/// rejects callers that signed with temporary credentials.
+/// Checks that the call is signed with a long-term access key, not with temporary credentials.
+/// Returns the requested session duration in seconds, capped at `ROOT_SESSION_SECONDS_MAX` for
+/// root.
 fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
     let (_, identity) = call.require_signer()?;
     if call.session.is_some() {
@@ -115,10 +116,12 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
         &federated_user_arn,
         &condition_keys,
     ) {
-        // No policy explicitly allows this action. A user that can own buckets may still use
-        // session policies to delegate some of its own permissions. However, that user could pick a
-        // federated user name to which some policy grants access. Mark the name as unauthorized, so
-        // that such grants do not apply to the session.
+        // The caller's policies do not allow this action. As an exception, a user that can own
+        // buckets needs no explicit `Allow`, provided that it passes session policies. This lets
+        // the user delegate some of its own permissions.
+        //
+        // Such a user could pick a federated user name to which some policy grants access. Mark the
+        // name as unauthorized, so that those grants do not apply to the session.
         if session_policies.is_empty()
             || requester
                 .authorize(&config, ACTION, &federated_user_arn)

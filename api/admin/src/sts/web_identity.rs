@@ -21,8 +21,8 @@ use tenfour_ops::requester::iam_directory;
 const TAGS_CLAIM: &str = "https://aws.amazon.com/tags";
 /// Claim that carries the source identity.
 const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
-/// Claims that describe the token itself. They do not become condition keys, except that
-/// `claims_to_condition_keys` handles the audience (`aud`, `azp`) separately.
+/// Claims that describe the token itself, and are not copied to condition keys.
+/// `claims_to_condition_keys` derives the audience keys from `aud` and `azp` separately.
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
 /// Handles `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
@@ -31,8 +31,8 @@ pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError>
     let token = call.parameters.required("WebIdentityToken")?;
     let issuer_url = oidc::claimed_issuer(token)
         .ok_or_else(|| invalid_token_error(oidc::INVALID_JWT_MESSAGE))?;
-    // Check the cached configuration first, so that an unauthenticated call does not normally cause
-    // a query to the metadata service.
+    // Look for the provider in the cached configuration first, so that an unauthenticated call does
+    // not normally cause a query to the metadata service.
     let provider = match find_provider(&api.backend().config(), &issuer_url) {
         Some(provider) => Some(provider),
         None => find_provider(
@@ -120,9 +120,10 @@ fn to_api_error(error: TokenError) -> ApiError {
     ApiError::new(code, 400, error.to_string())
 }
 
-/// Converts claims to condition keys named `<provider>:<claim>`, such as `id.example/realm:sub`. As
-/// in AWS, if the token has an authorized party (`azp`), the `aud` key holds that party and the
-/// `oaud` key holds the token's `aud` claim.
+/// Converts claims to condition keys named `<provider>:<claim>`, such as `id.example/realm:sub`.
+///
+/// A token with an authorized party (the `azp` claim) is treated specially, as in AWS.
+/// `<provider>:aud` then holds the `azp` claim, and `<provider>:oaud` holds the `aud` claim.
 fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
     let mut add_condition_keys = |claim_name: &str, values: Vec<String>| {

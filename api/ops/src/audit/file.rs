@@ -1,5 +1,5 @@
 //! An audit log file with size-based rotation. If another program, such as logrotate, moves the
-//! file, the next write creates a new one.
+//! file, the next write creates a new file at the configured path.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
@@ -13,9 +13,9 @@ const FILE_MODE: u32 = 0o640;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogFileConfig {
     pub path: PathBuf,
-    /// Size at which the file is rotated. On rotation, each older file `.N` is renamed to `.N+1`,
-    /// and the current file to `.1`. A value of 0 disables rotation. Symlinks and special files are
-    /// never rotated.
+    /// Size at which the file is rotated, or 0 to disable rotation. Rotation renames each older
+    /// file `<path>.N` to `<path>.N+1`, and the current file to `<path>.1`. Symlinks and special
+    /// files are never rotated.
     pub rotate_bytes: u64,
     /// Number of rotated files to keep.
     pub max_rotated_files: u32,
@@ -31,7 +31,7 @@ struct OpenFile {
     /// The size of the file after the last successful write, in bytes. A failed write truncates the
     /// file back to this size.
     len: u64,
-    /// Device and inode.
+    /// Device and inode numbers, used to detect that the file has been moved.
     file_id: (u64, u64),
     /// Size at which the file is next rotated.
     rotation_threshold: u64,
@@ -126,8 +126,8 @@ fn file_id(metadata: &std::fs::Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
-/// Renames each older file `.N` to `.N+1`, which overwrites the oldest, and then renames the file
-/// at `path` to `.1`. If `max_rotated_files` is 0, deletes the file instead.
+/// Renames each older file `<path>.N` to `<path>.N+1`, overwriting the oldest. Then renames `path`
+/// to `<path>.1`. If `max_rotated_files` is 0, deletes `path` instead.
 fn rotate_files(path: &Path, max_rotated_files: u32) -> io::Result<()> {
     let rotated_path = |suffix_number: u32| {
         let mut name = path.as_os_str().to_owned();
@@ -194,7 +194,7 @@ mod tests {
             rotate_bytes: 4,
             max_rotated_files: 1,
         };
-        // A directory at the rotated name makes the rename fail.
+        // Create a directory named like the rotated file, so that the rename fails.
         std::fs::create_dir_all(dir.path().join("audit.log.1")).unwrap();
         let mut file = LogFile::open(config.clone()).unwrap();
         for lines in ["one\n", "two\n", "six\n"] {

@@ -1,11 +1,13 @@
-//! The audit log: one JSON line per request. A request that touches several objects has one line
-//! per object. A line records the principal, source address, action, authorization decision and
-//! result.
+//! The audit log, which has one JSON line per request. A request that touches several objects has
+//! one line per object. A line records the principal, source address, action, authorization
+//! decision and result.
 //!
 //! A request appends its line to an in-memory queue and does not wait for the write. A single task
-//! writes the queued lines to the audit target (a file, syslog or a webhook), and retries until the
-//! write succeeds. By default, lines are dropped and counted when the queue is full. With
-//! `OnFailure::Reject`, the gateway instead rejects requests before the queue fills up.
+//! writes the queued lines to the audit target, which is a file, a syslog server or a webhook. The
+//! task retries until the write succeeds.
+//!
+//! By default, lines are dropped and counted when the queue is full. With `OnFailure::Reject`, the
+//! gateway instead rejects requests before the queue fills up.
 //!
 //! Lines never contain secrets: no signatures, tokens or query strings.
 
@@ -62,12 +64,12 @@ pub enum AuditTarget {
     Webhook {
         /// An `http://` or `https://` URL.
         url: String,
-        /// Sent as `Authorization: Bearer`.
+        /// A bearer token to send in the `Authorization` header.
         token: Option<Token>,
     },
 }
 
-/// Behaviour while the audit log cannot be written.
+/// What the gateway does while the audit log cannot be written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
     /// Keep serving requests. When the queue is full, drop their log lines and count the drops.
@@ -96,8 +98,8 @@ pub struct AuditLog {
     /// Recent requests, which the web console displays. `None` unless `with_recent_requests` was
     /// called.
     recent_requests: Option<Arc<RecentRequests>>,
-    /// Number of lines dropped from S3 server access logs (see [`buckets`]). It is kept outside
-    /// `active_log`, because those logs work even without an audit target.
+    /// Number of lines dropped from S3 server access logs (see [`buckets`]). This counter is not
+    /// part of `active_log`, because access logs work even without an audit target.
     access_log_lines_dropped: Arc<AtomicU64>,
 }
 
@@ -162,9 +164,9 @@ impl AuditLog {
         })
     }
 
-    /// Logs a request. Each entry describes one object that the request touched, and becomes one
-    /// line. If `entries` is empty, logs `request_record` alone. Only the first line includes the
-    /// request's byte counts.
+    /// Logs one line per element of `entries`, each of which describes one object that the request
+    /// touched. Only the first line includes the request's byte counts. If `entries` is empty, logs
+    /// `request_record` alone.
     pub fn write_entries(&self, request_record: &AuditRecord<'_>, entries: &[Entry]) {
         if entries.is_empty() {
             self.write(request_record);

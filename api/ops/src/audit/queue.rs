@@ -6,18 +6,18 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// Capacity of the queue; about 30,000 typical lines.
+/// Capacity of the queue. It holds about 30,000 typical lines.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// With `OnFailure::Reject`, new requests are rejected while the queue is above this size. The
-/// remaining capacity is for the lines of requests that are already in flight.
+/// With `OnFailure::Reject`, the gateway admits new requests only while the queue is below this
+/// size. The remaining capacity is for the lines of requests that are already in flight.
 const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 
 #[derive(Default)]
 pub(super) struct AuditQueue {
     pending: Mutex<PendingLines>,
-    /// `true` with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even
-    /// if they exceed the queue's capacity (one multi-object delete can produce 1,000 lines). The
-    /// queue is bounded only because new requests are rejected.
+    /// Set with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even if
+    /// they exceed the queue's capacity. That can happen, because one multi-object delete can
+    /// produce 1,000 lines. Only the rejection of new requests then bounds the queue.
     is_lossless: bool,
     writer_wakeup: Notify,
     /// Whether the last write to the audit target (file, syslog or webhook) failed.

@@ -1,4 +1,5 @@
-//! Keeps recent requests in memory for the console, even if no audit log is configured.
+//! Keeps the audit records of recent requests in memory for the web console, even if no audit log
+//! is configured.
 //!
 //! Records are stored unformatted, and rendered only when they are viewed.
 
@@ -12,7 +13,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tenfour_access::Decision;
 
-/// Number of requests kept. Each takes a few hundred bytes, and at most 8 KiB.
+/// Number of requests kept. A typical record takes a few hundred bytes, and none exceeds 8 KiB.
 pub const RECENT_REQUESTS_MAX: usize = 1000;
 
 #[derive(Default)]
@@ -43,9 +44,10 @@ impl RecentRequests {
     /// Adds a request, evicting the oldest if the buffer is full. Successful admin API reads are
     /// skipped, because the console's polling would crowd out all other requests.
     pub(super) fn push(&self, record: &AuditRecord<'_>) {
-        // Distinguish admin API requests from object requests. In a virtual-hosted bucket, the path
-        // of an object can also start with `/-/`. Object requests are authorized with `s3:`
-        // actions. Admin requests have a `tenfour:` action or no action.
+        // A path that starts with `/-/` does not prove that this is an admin API request, because
+        // an object in a virtual-hosted bucket can have such a path too. So check the IAM action as
+        // well. Object requests have an `s3:` action, whereas admin requests have a `tenfour:`
+        // action or none.
         let has_admin_action_or_none = record
             .verdict
             .is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
@@ -90,7 +92,7 @@ fn assign_truncated(destination: &mut String, text: &str, max_bytes: usize) {
 }
 
 impl OwnedRecord {
-    /// Copies `make_get_record`, reusing the memory of this record's strings.
+    /// Overwrites `self` with a copy of `record`, reusing the existing string allocations.
     fn copy_from(&mut self, record: &AuditRecord<'_>) {
         self.time_ms = record.time_ms;
         self.entry_index = record.entry_index;

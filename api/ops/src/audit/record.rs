@@ -8,12 +8,13 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// Maximum length in bytes of a path or resource field. It fits a percent-encoded 1,024-byte object
-/// key. It is no larger because many syslog servers truncate messages at 8 KiB.
+/// Maximum length of a path or resource field. This is just enough for a percent-encoded 1,024-byte
+/// object key. Lines must stay short, because many syslog servers truncate messages at 8 KiB.
 pub(super) const FIELD_BYTES_MAX: usize = 3200;
 /// Maximum length in bytes of short fields, such as user agents, version ids and decision reasons.
 pub(super) const SHORT_FIELD_BYTES_MAX: usize = 400;
-/// Maximum length of the HTTP method, since clients can send arbitrary method names.
+/// Maximum length of the HTTP method. A limit is needed because clients can send arbitrary method
+/// names.
 pub(super) const METHOD_BYTES_MAX: usize = 32;
 
 /// One line of the audit log.
@@ -28,16 +29,19 @@ pub struct AuditRecord<'a> {
     pub entry_index: usize,
     /// The client's address, if known.
     pub client_ip: Option<IpAddr>,
-    /// `http`, `http+verbs` (an HTTP request whose body was transferred by RDMA), or `rdma` (a
-    /// request in Tenfour's native RDMA protocol).
+    /// One of:
+    ///
+    /// - `http`;
+    /// - `http+verbs`, for an HTTP request whose body was transferred by RDMA;
+    /// - `rdma`, for a request in Tenfour's native RDMA protocol.
     pub transport: &'a str,
     /// The access key that signed the request.
     pub access_key: Option<&'a str>,
-    /// The principal, action and resource that were authorized, and the resulting decision.
+    /// The authorization decision, with the principal, action and resource that it applies to.
     pub verdict: Option<&'a Verdict>,
     /// The id of the object version that the request acted on, if known.
     pub version_id: Option<&'a str>,
-    /// The HTTP method or the RDMA operation; empty if unknown.
+    /// The HTTP method, or the name of the RDMA operation. Empty if unknown.
     pub method: &'a str,
     /// The URL path, without the query. Empty for the native RDMA protocol.
     pub path: &'a str,
@@ -148,8 +152,8 @@ impl AuditRecord<'_> {
     }
 }
 
-/// Truncates `text` to at most `max_bytes` bytes. If that shortens it, appends an ellipsis, which
-/// does not count towards the limit.
+/// Truncates `text` to at most `max_bytes` bytes. If anything was cut off, appends an ellipsis,
+/// which does not count towards the limit.
 pub(super) fn truncate(text: &str, max_bytes: usize) -> Cow<'_, str> {
     if text.len() <= max_bytes {
         return Cow::Borrowed(text);

@@ -90,8 +90,8 @@ impl SyslogSender {
         }
     }
 
-    /// Sends a line. Returns `Ok(false)` if the line is too long for a datagram. After an error,
-    /// the next call reconnects.
+    /// Sends a line, and returns whether it was sent. Returns `Ok(false)` if the line is too long
+    /// for a datagram. After an error, the next call reconnects.
     pub(super) async fn send(&mut self, line: &str) -> io::Result<bool> {
         let message = self.format_message(line);
         let mut connection = match self.connection.take().filter(Connection::is_open) {

@@ -1,21 +1,23 @@
 //! Sends audit lines to a webhook in batches. Each batch is a POST with a JSON array.
 //!
 //! A rejected batch may have been too large, so its lines are retried in smaller batches. If the
-//! webhook rejects even a single line, the status code does not reliably say why. [`WebhookSink`]
-//! then posts an empty array as a probe. If the probe is accepted, the line is at fault and is
-//! dropped. Otherwise the webhook is rejecting every request (for example, because of a wrong
-//! token), and all lines stay queued until it recovers.
+//! webhook rejects a batch of only one line, the status code does not reliably say why.
+//! [`WebhookSink`] then posts an empty array as a probe:
+//!
+//! - If the probe is accepted, the line is at fault and is dropped.
+//! - Otherwise the webhook rejects every request, for example because the token is wrong. All lines
+//!   stay queued until it recovers.
 
 use super::AuditError;
 use bytes::Bytes;
 use tenfour_outbound::events::webhook::Webhook;
 use tenfour_outbound::events::{SendError, Token};
 
-/// Maximum size of a batch, unless it consists of a single longer line.
+/// Maximum size of a batch. A line that is longer than this is sent as a batch of its own.
 const POST_BYTES_MAX: usize = 1 << 20;
 
-/// The result of writing audit lines to a file, syslog server or webhook. Each variant holds the
-/// number of bytes consumed from the start of the lines.
+/// The result of writing audit lines to a file, syslog server or webhook. A write may handle only
+/// the first few lines. Each variant holds their total length in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     Written(usize),
@@ -25,8 +27,8 @@ pub(super) enum WriteOutcome {
 
 pub(super) struct WebhookSink {
     webhook: Webhook,
-    /// Size limit of the next batch, in bytes. Set to half of a rejected batch's size, and
-    /// increased gradually with each accepted batch.
+    /// Size limit of the next batch. A rejected batch lowers it to half of that batch's size. Each
+    /// accepted batch raises it a little.
     batch_size_limit: usize,
 }
 
@@ -66,7 +68,7 @@ impl WebhookSink {
     }
 }
 
-/// Returns as many whole lines as fit in `max_bytes`, but at least one.
+/// Returns the longest prefix of whole lines that fits in `max_bytes`, but at least one line.
 fn leading_lines_within(lines: &[u8], max_bytes: usize) -> &[u8] {
     if lines.len() <= max_bytes {
         return lines;
@@ -77,7 +79,7 @@ fn leading_lines_within(lines: &[u8], max_bytes: usize) -> &[u8] {
     &lines[..newline_index.map_or(lines.len(), |newline_index| newline_index + 1)]
 }
 
-/// Joins lines into a JSON array. This relies on newlines occurring only as line terminators.
+/// Joins newline-terminated JSON values into a JSON array. The values must not contain newlines.
 fn to_json_array(lines: &[u8]) -> Bytes {
     let mut json = Vec::with_capacity(lines.len() + 2);
     json.push(b'[');

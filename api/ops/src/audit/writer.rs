@@ -1,5 +1,5 @@
-//! The task that drains the queue of audit lines to the audit target (a file, syslog server or
-//! webhook). It writes in batches, and retries each write until it succeeds.
+//! The background task that writes queued audit lines to the audit target, which is a file, a
+//! syslog server or a webhook. It writes in batches, and retries each write until it succeeds.
 
 use super::file::LogFile;
 use super::queue::AuditQueue;
@@ -23,7 +23,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for sending to a syslog server or a webhook.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum interval between warnings about a persistent failure.
+/// Minimum interval between warnings while writes keep failing.
 const WARN_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ pub(super) struct AuditWriter {
     sink: AuditSink,
     queue: Arc<AuditQueue>,
     last_warning_at: Option<Instant>,
-    /// Value of `Queue::lines_dropped` at the time of the last warning.
+    /// Value of `AuditQueue::lines_dropped` at the time of the last warning.
     dropped_lines_at_last_warning: u64,
 }
 

@@ -1,8 +1,7 @@
-//! Counters for object handles and in-memory object copies.
+//! Counters for object handles, and for objects loaded into gateway memory.
 //!
 //! A client of the native RDMA protocol opens a handle to read an object repeatedly. The gateway
-//! can also load a copy of the object into memory, so that the client can read it with one-sided
-//! RDMA.
+//! can also load a copy of the object into memory, which the client then reads with one-sided RDMA.
 
 use std::sync::atomic::AtomicU64;
 
@@ -15,7 +14,7 @@ pub struct HandleCounters {
     /// Gateway memory currently used by in-memory object copies.
     pub open_loaded_bytes: AtomicU64,
     pub opened_handles: AtomicU64,
-    /// Opens that were rejected because they exceeded a user's limits.
+    /// Requests to open a handle that were rejected because they exceeded the user's limits.
     pub rejected_opens: AtomicU64,
     /// Handles that were closed because their user lost permission to read the object.
     pub revoked_handles: AtomicU64,

@@ -1,4 +1,4 @@
-//! Counters keyed by names that are discovered at run time, such as error codes and buckets.
+//! Counters keyed by names that are not known in advance, such as error codes and bucket names.
 //! Looking up an existing counter is lock-free.
 
 use arc_swap::ArcSwap;
@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While the map is full, eviction is attempted once per this many misses (lookups of unknown
-/// names). Eviction is too slow to run on every request.
+/// While the map is full, eviction is attempted only once per this many lookups of unknown names
+/// (misses). Eviction is too slow to run on every request.
 const MISSES_PER_EVICTION_ATTEMPT: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
@@ -20,7 +20,7 @@ pub struct NamedCounters<T> {
     counters: ArcSwap<CounterMap<T>>,
     /// Held during an insertion, so that insertions run one at a time.
     insert_lock: Mutex<()>,
-    /// Lookups of unknown names while the map was full, since the last insertion.
+    /// Number of misses since the last insertion. Counted only while the map is full.
     misses_while_full: AtomicUsize,
 }
 
@@ -36,7 +36,7 @@ impl<T> Default for NamedCounters<T> {
 
 impl<T: Default> NamedCounters<T> {
     /// Returns the counter for `name`, creating it if necessary. If the map already has
-    /// `max_counters` entries, tries to evict those for which `should_keep` is false. Returns
+    /// `max_counters` entries, may evict the names for which `should_keep` returns false. Returns
     /// `None` if the map stays full.
     pub fn get_or_insert(
         &self,

@@ -13,8 +13,8 @@ pub enum Operation {
     CopyObject,
     DeleteObject,
     DeleteObjects,
-    /// `POST ?bundle`, an S3 extension that reads many objects in one request. Each of its keys
-    /// also counts as a `GetObject` that transferred zero bytes.
+    /// `POST ?bundle`, an S3 extension that reads many objects in one request. Each object in the
+    /// request is also counted as a `GetObject` of zero bytes.
     Bundle,
     CreateMultipartUpload,
     UploadPart,
@@ -32,7 +32,7 @@ pub enum Operation {
     DeleteBucket,
     /// Object subresources: tags, locks, ACLs and attributes.
     ObjectSettings,
-    /// Bucket subresources: policies, rules, location and so on.
+    /// Bucket subresources: policy, lifecycle, location and so on.
     BucketSettings,
     /// A CORS preflight request.
     Preflight,

@@ -19,7 +19,7 @@ const ERROR_CODES_MAX: usize = 256;
 /// Status classes. `none` means that the client disconnected before the response.
 const STATUS_CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// The transport of a request and its body.
+/// The transport over which a request and its body arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum RequestTransport {
     #[default]
@@ -42,8 +42,8 @@ pub struct RequestCounters {
     traffic: Box<[TrafficCounters]>,
     errors_by_code: NamedCounters<AtomicU64>,
     counters_by_bucket: NamedCounters<BucketCounters>,
-    /// Maximum number of buckets that get their own counters. The default, 0, disables per-bucket
-    /// counters.
+    /// Maximum number of S3 buckets that get their own counters. The default, 0, disables
+    /// per-bucket counters.
     max_buckets: AtomicUsize,
     slow_requests: SlowRequestLog,
 }
@@ -114,9 +114,9 @@ impl RequestCounters {
         self.max_buckets.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the counters of an existing bucket, creating them if necessary. If the limit on
-    /// per-bucket counters is reached, tries to evict the counters of deleted buckets, as reported
-    /// by `bucket_exists`. Returns `None` if that frees no space.
+    /// Returns the counters of a bucket, which must exist, and creates them if necessary. If too
+    /// many buckets have counters, tries to evict those for which `bucket_exists` returns false.
+    /// Returns `None` if that frees no space.
     pub fn bucket_counters(
         &self,
         bucket_name: &str,
@@ -129,8 +129,8 @@ impl RequestCounters {
         )
     }
 
-    /// Records a request. `describe_request` supplies the id, path and arrival time for the slow
-    /// request log, and is called only if the request is among the slowest.
+    /// Records a request. `describe_request` is called only if the request is among the slowest. It
+    /// supplies the request's id, path and arrival time for the slow request log.
     pub fn record(
         &self,
         request: &CompletedRequest<'_>,

@@ -40,8 +40,8 @@ pub struct SlowRequest {
 
 #[derive(Debug, Default)]
 pub struct SlowRequestLog {
-    /// The duration of the fastest request kept in the current window, or 0 while the window is not
-    /// full. Requests that take no longer than this are not recorded.
+    /// Requests that take no longer than this are not recorded. It is the duration of the fastest
+    /// request kept in the current window, or 0 while that window is not full.
     threshold_micros: AtomicU64,
     /// End of the current one-minute window, in milliseconds since [`CLOCK_START`].
     window_end_ms: AtomicU64,

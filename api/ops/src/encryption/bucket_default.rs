@@ -9,8 +9,9 @@ use tenfour_types::{BucketName, Level};
 /// Key under which the default encryption rule is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "encryption";
 
-/// The lowest cluster feature level at which every gateway enforces
-/// [`DefaultEncryptionRule::blocks_customer_keys`].
+/// The lowest cluster feature level at which all gateways enforce
+/// [`DefaultEncryptionRule::blocks_customer_keys`]. A cluster at a lower level may still run
+/// gateways of an older release, which ignore it.
 pub const BLOCKED_ENCRYPTION_TYPES_LEVEL: Level = Level(4);
 
 /// A bucket's default encryption rule. `DefaultEncryptionRule::default()` means SSE-S3.
@@ -50,7 +51,7 @@ impl DefaultEncryptionRule {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Returns the equivalent encryption request.
+    /// Returns the encryption to apply to a request that specifies none.
     pub fn to_request(&self) -> EncryptionRequest {
         match self.clone() {
             Self { is_kms: false, .. } => EncryptionRequest::S3,

@@ -1,14 +1,17 @@
-//! Server-side encryption with the cluster's key (SSE-S3), a key that the client names (SSE-KMS),
-//! or a key that the client sends with each request (SSE-C).
+//! Server-side encryption. Each object is encrypted with its own data key. The data key is stored
+//! wrapped (encrypted) by the cluster's key (SSE-S3), by a key that the client names (SSE-KMS), or
+//! by a key that the client sends with each request (SSE-C).
 //!
-//! [`WriteEncryption`] holds a write's data key in two forms: in plaintext, to encrypt the data
-//! before erasure coding, and wrapped, to be stored with the object. All parts of a multipart
+//! [`WriteEncryption`] holds a write's data key in both forms. The plaintext key encrypts the data
+//! before erasure coding. The wrapped key is stored with the object. All parts of a multipart
 //! upload share one data key.
 //!
-//! Invariant: an object's encryption parameters are revealed only to requesters that may read the
-//! object, and SSE-C data is revealed only to requesters that supply the key. With SSE-KMS, reading
-//! the checksums requires the same key permission as reading the data, because checksums leak
-//! information about the data.
+//! Invariants:
+//!
+//! - An object's encryption parameters are revealed only to requesters that may read the object.
+//! - SSE-C data is revealed only to requesters that supply the key.
+//! - With SSE-KMS, reading the checksums requires the same key permission as reading the data,
+//!   because checksums leak information about the data.
 
 pub mod bucket_default;
 mod permission;
@@ -48,11 +51,12 @@ pub struct WriteEncryption {
     /// The SSE-KMS key name exactly as the client specified it. The object stores the resolved key
     /// id instead.
     requested_kms_key_name: Option<String>,
-    /// The bucket's default encryption rule when the write started, or `Some(None)` if the bucket
-    /// had no rule. The write fails if the rule changes before the commit.
+    /// The bucket's default encryption rule when the write started. The write fails if the rule
+    /// changes before the commit.
     ///
-    /// `None` if the write does not depend on the rule: the request chose SSE-S3 or SSE-KMS itself,
-    /// or belongs to an existing multipart upload.
+    /// - `Some(None)`: the bucket had no rule.
+    /// - `None`: the write does not depend on the rule, because the request chose SSE-S3 or SSE-KMS
+    ///   itself, or belongs to an existing multipart upload.
     bucket_rule_at_start: Option<Option<DefaultEncryptionRule>>,
     /// The requester's authorization to use the key that wraps the data key. `None` for the
     /// gateway's own writes.
@@ -82,8 +86,8 @@ impl WriteEncryption {
         Ok(write_encryption)
     }
 
-    /// Prepares the encryption of an object that the gateway itself writes, following the bucket's
-    /// default.
+    /// Prepares the encryption of an object that the gateway writes on its own behalf, such as an
+    /// access log. Uses the bucket's default encryption.
     pub async fn for_bucket_default(
         backend: &dyn Backend,
         bucket_name: &BucketName,
@@ -199,8 +203,8 @@ impl WriteEncryption {
                     )
                     .await?,
                 );
-                // Omit the encryption context from the response: it was already returned when the
-                // upload was created.
+                // Omit the SSE-KMS encryption context from the response, because it was already
+                // returned when the upload was created.
                 let encryption = Encryption {
                     context: None,
                     ..encryption
@@ -215,9 +219,9 @@ impl WriteEncryption {
         }
     }
 
-    /// Prepares to complete a multipart upload that uses `encryption`. Runs the same key checks as
-    /// `for_part`, because an unusable key would make the object unreadable. Skips the checks for
-    /// SSE-C, because a completion request carries no customer key.
+    /// Prepares to complete a multipart upload that is encrypted with `encryption`. Runs the same
+    /// key checks as `for_part`, because the object would be unreadable if its key had become
+    /// unusable. Skips the checks for SSE-C, because a completion request carries no customer key.
     pub async fn for_completion(
         backend: &dyn Backend,
         access_request: &AccessRequest,
@@ -271,9 +275,11 @@ impl WriteEncryption {
             .collect()
     }
 
-    /// Wraps `authorizer` with further checks: the bucket's default encryption must be unchanged,
-    /// the encryption key must still be usable, and the requester must still be allowed to use that
-    /// key.
+    /// Returns an authorizer that runs `authorizer`, and also checks that:
+    ///
+    /// - the bucket's default encryption is unchanged;
+    /// - the SSE-KMS key is still usable;
+    /// - the requester is still allowed to use that key.
     pub fn wrap_authorizer<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
         let encryption = self
             .data_key_and_params
@@ -327,8 +333,8 @@ impl WriteEncryption {
     }
 }
 
-/// Fails if the bucket blocks SSE-C writes. Otherwise, returns the bucket's default encryption rule
-/// that was checked.
+/// Fails if the bucket's default encryption rule blocks SSE-C writes. Otherwise, returns that rule,
+/// if the bucket has one.
 async fn check_sse_c_allowed(
     backend: &dyn Backend,
     bucket_name: &BucketName,
@@ -376,12 +382,12 @@ pub enum ReadScope {
     Metadata,
     /// Metadata and checksums.
     Checksums,
-    /// The object's data.
     Bytes,
 }
 
-/// Checks that the requester has the key permissions and the SSE-C key that `scope` requires. For
-/// `ReadScope::Bytes`, also unwraps the data key and passes it to the object's body stream.
+/// Checks that the requester may read `scope` of an encrypted object. That can require SSE-KMS key
+/// permissions or the right SSE-C key. For `ReadScope::Bytes`, also unwraps the data key and passes
+/// it to the object's body stream.
 pub async fn unlock_for_read(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -449,8 +455,8 @@ pub async fn check_checksum_access(
     Ok(())
 }
 
-/// Whether the requester may still decrypt an object: it has permission to use the object's key,
-/// and the key is not known to be unusable. Uses only cached state.
+/// Whether the requester may still decrypt an object. This requires permission to use the object's
+/// SSE-KMS key, and that the key is not known to be unusable. Uses only cached state.
 pub fn may_decrypt(
     backend: &dyn Backend,
     access_request: &AccessRequest,

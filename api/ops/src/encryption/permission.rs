@@ -1,5 +1,6 @@
-//! Authorizes the use of SSE-KMS keys that are marked as restricted in the cluster's keyring. As
-//! with AWS KMS, using such a key requires KMS permissions in addition to the S3 permissions.
+//! Authorizes the use of SSE-KMS keys. If a key is marked as restricted in the cluster's keyring,
+//! using it requires `kms:` permissions in addition to the S3 permissions, as with AWS KMS. Other
+//! keys need no extra permission.
 
 use crate::requester::{AccessRequest, Requester};
 use crate::transfer::AccessError;
@@ -9,16 +10,16 @@ use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::Config;
 use tenfour_types::Encryption;
 
-/// Actions required to store objects with a key.
+/// IAM actions required to write objects with a restricted key.
 pub(super) const WRITE_ACTIONS: &[&str] = &["kms:GenerateDataKey"];
-/// Actions required to read objects.
+/// IAM actions required to read objects that are encrypted with a restricted key.
 pub(super) const READ_ACTIONS: &[&str] = &["kms:Decrypt"];
 /// Actions required to upload parts and to complete an upload. `kms:Decrypt` is included because
 /// these operations unwrap the data key that was generated when the upload was created.
 pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
-/// Authorizes `actions` on the object's encryption key against the cached configuration. If that
-/// denies access, tries again with the latest configuration.
+/// Authorizes `actions` on the object's encryption key, using the cached cluster configuration. If
+/// access is denied, refreshes the configuration and tries again.
 pub(super) async fn authorize_key_actions(
     backend: &dyn Backend,
     access_request: &AccessRequest,

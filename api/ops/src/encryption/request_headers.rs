@@ -1,5 +1,5 @@
-//! Parses the encryption parameters of a request from HTTP headers, form fields or another
-//! protocol's equivalent.
+//! Parses the encryption parameters of a request. They can come from HTTP headers, from the fields
+//! of a POST form, or from the equivalent fields of another protocol.
 
 use crate::rejection::Rejection;
 use base64::Engine as _;
@@ -9,13 +9,13 @@ use tenfour_encryption::DataKey;
 use tenfour_erasure::Md5;
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 
-/// `ALGORITHM_AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
+/// Selects the encryption method. Its value is `AES256` for SSE-S3, or `aws:kms` for SSE-KMS.
 pub const SSE_METHOD_HEADER: &str = "x-amz-server-side-encryption";
 /// The SSE-KMS key id.
 pub const KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 /// The SSE-KMS encryption context: base64-encoded JSON.
 pub const CONTEXT_HEADER: &str = "x-amz-server-side-encryption-context";
-/// Whether SSE-KMS should use a bucket key.
+/// Whether SSE-KMS should use an S3 Bucket Key.
 pub const BUCKET_KEY_HEADER: &str = "x-amz-server-side-encryption-bucket-key-enabled";
 /// The encryption algorithm name for SSE-S3 and SSE-C.
 pub const ALGORITHM_AES256: &str = "AES256";
@@ -49,7 +49,7 @@ pub const COPY_SOURCE_KEY_HEADERS: CustomerKeyHeaderNames = CustomerKeyHeaderNam
     md5: "x-amz-copy-source-server-side-encryption-customer-key-md5",
 };
 
-/// Whether the lower-case header `name` concerns encryption.
+/// Whether this is one of the server-side encryption headers. `name` must be in lower case.
 pub fn is_encryption_header(name: &str) -> bool {
     name.contains("-server-side-encryption")
 }
@@ -69,7 +69,7 @@ pub fn conflicting_modes_error() -> Rejection {
 /// Parses the encryption that a request specifies for a new object. Returns `None` if it specifies
 /// none.
 ///
-/// An SSE-C key is accepted only if `is_connection_secure` is true. The caller sets it if the
+/// An SSE-C key is accepted only if `is_connection_secure` is true. Callers pass true if the
 /// connection is encrypted, or if the `allow_sse_c_over_http` option is on.
 pub fn parse_for_write<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,

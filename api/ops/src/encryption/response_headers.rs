@@ -11,8 +11,8 @@ use tenfour_types::{Encryption, EncryptionKind};
 
 pub type Header = (&'static str, String);
 
-/// Returns the encryption headers that every response about an object includes. For SSE-C, they
-/// include the MD5 of `customer_key`, the key that the request supplied.
+/// Returns the encryption headers that every response about an object includes. `customer_key` is
+/// the SSE-C key that the request supplied, if any. Its MD5 is returned in one of the headers.
 pub fn for_object(
     encryption: Option<&Encryption>,
     customer_key: Option<&CustomerKey>,
@@ -42,7 +42,7 @@ pub fn for_object(
     }
 }
 
-/// Returns the encryption context header. Only responses to writes include it.
+/// Returns the header with the SSE-KMS encryption context. Only responses to writes include it.
 pub fn context_header(encryption: &Encryption) -> Option<Header> {
     encryption
         .context

@@ -61,8 +61,9 @@ impl Source for SourceWithDataKey<'_> {
 
 /// Wraps a write's authorizer, and rejects the write if the bucket's default encryption has changed
 /// since the write started. Without this check, a gateway with a stale configuration could store
-/// plaintext after a `PutBucketEncryption` request has succeeded. The guard also rechecks that the
-/// SSE-KMS key is usable and that the requester may use it.
+/// plaintext after a `PutBucketEncryption` request has succeeded.
+///
+/// The guard also rechecks that the SSE-KMS key is usable, and that the requester may use it.
 pub struct EncryptionGuard<'a> {
     authorizer: &'a dyn Authorize,
     bucket_rule_at_start: Option<&'a Option<DefaultEncryptionRule>>,

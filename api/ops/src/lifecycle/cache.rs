@@ -13,7 +13,7 @@ const CACHED_BUCKETS_MAX: usize = 1000;
 #[derive(Default)]
 pub struct LifecycleRulesCache(Mutex<BTreeMap<BucketId, CacheEntry>>);
 
-/// Parsed rules and the settings that they came from.
+/// The bucket settings from which the rules were parsed, and the parsed rules.
 type CacheEntry = (Arc<BucketSettings>, Arc<LifecycleConfig>);
 
 impl LifecycleRulesCache {

@@ -1,4 +1,6 @@
-//! Computes lifecycle expiry times. As in S3, they are rounded up to the next midnight UTC.
+//! Computes when lifecycle rules expire an object. As in S3, expiry times are rounded up to the
+//! next midnight UTC. Functions take the length of a day as a parameter, so that tests can shorten
+//! it.
 
 use super::{Filter, LifecycleConfig, Rule};
 use std::time::Duration;
@@ -12,7 +14,7 @@ pub struct Expiry<'a> {
     pub rule_id: &'a str,
 }
 
-/// The properties of an object or version that rules match against.
+/// The properties of an object or version that lifecycle rules are evaluated against.
 #[derive(Clone, Copy, Debug)]
 pub struct LifecycleObject<'a> {
     pub key: &'a str,
@@ -54,7 +56,7 @@ fn add_days_rounding_up(time_ms: u64, days: u32, day_length: Duration) -> u64 {
         .saturating_mul(day_length_ms)
 }
 
-/// Rounds `time_ms` down to a multiple of `day_length`, which tests can shorten.
+/// Rounds `time_ms` down to a multiple of `day_length`.
 pub fn round_down_to_midnight(time_ms: u64, day_length: Duration) -> u64 {
     time_ms - time_ms % day_length_in_ms(day_length)
 }

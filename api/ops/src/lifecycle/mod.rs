@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// Key under which the lifecycle configuration is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "lifecycle";
-/// The default length of a day in lifecycle rules.
+/// The length of a day in lifecycle rules. Only tests use a different length.
 pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
 
 /// A bucket's lifecycle configuration.
@@ -85,11 +85,11 @@ pub struct Expiration {
     /// Days after the object was stored.
     #[serde(default)]
     pub days: Option<u32>,
-    /// A fixed expiry date (a midnight), in milliseconds since the Unix epoch.
+    /// A fixed expiry date, in milliseconds since the Unix epoch. Always a midnight UTC.
     #[serde(default)]
     pub date_ms: Option<u64>,
-    /// `ExpiredObjectDeleteMarker`: whether to remove a delete marker that is the only version of
-    /// its key.
+    /// Whether to remove a delete marker that is the only version of its key. S3 calls this
+    /// `ExpiredObjectDeleteMarker`.
     #[serde(default)]
     pub marker: Option<bool>,
 }
@@ -99,8 +99,8 @@ pub struct Expiration {
 pub struct NoncurrentExpiration {
     /// Days after the version became noncurrent.
     pub days: u32,
-    /// `NewerNoncurrentVersions`: how many of the newest noncurrent versions to retain regardless
-    /// of age.
+    /// How many of the newest noncurrent versions to retain regardless of age. S3 calls this
+    /// `NewerNoncurrentVersions`.
     #[serde(default)]
     pub newer: Option<u32>,
 }
@@ -124,8 +124,8 @@ impl LifecycleConfig {
             .any(|rule| rule.is_enabled && !rule.filter.tags.is_empty())
     }
 
-    /// Returns the key prefixes to scan for the enabled rules that satisfy `should_include_rule`. The
-    /// prefixes are sorted and do not overlap.
+    /// Returns the key prefixes that a lifecycle scan must list. Considers only the enabled rules
+    /// for which `should_include_rule` returns true. The prefixes are sorted and do not overlap.
     pub fn prefixes(&self, should_include_rule: impl Fn(&Rule) -> bool) -> Vec<String> {
         let rules = self
             .rules
@@ -135,19 +135,18 @@ impl LifecycleConfig {
             .map(|rule| rule.filter.prefix.clone().unwrap_or_default())
             .collect();
         prefixes.sort_unstable();
-        // After sorting, a prefix is directly followed by the longer prefixes that start with it.
+        // Drop each prefix that a shorter one covers. After sorting, it follows that shorter
+        // prefix.
         prefixes.dedup_by(|next, previous| next.starts_with(previous.as_str()));
         prefixes
     }
 }
 
 impl Rule {
-    /// Whether the rule expires objects or versions.
     pub fn expires_objects_or_versions(&self) -> bool {
         self.expiration.is_some() || self.noncurrent.is_some()
     }
 
-    /// Whether the rule aborts uploads.
     pub fn aborts_uploads(&self) -> bool {
         self.abort_days.is_some()
     }

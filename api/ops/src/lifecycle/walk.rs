@@ -1,5 +1,5 @@
-//! Finds the versions that a bucket's lifecycle rules expire, in one pass over a version listing
-//! from one metadata group.
+//! Finds the object versions that a bucket's lifecycle rules expire, in one pass over a version
+//! listing.
 
 use super::{LifecycleConfig, LifecycleObject};
 use std::time::Duration;
@@ -9,13 +9,14 @@ use tenfour_metadata_client::api::index::VersionEntry;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExpiredEntry {
     Object(VersionEntry),
-    /// May be a delete marker.
+    /// A noncurrent version, which may be a delete marker.
     Version(VersionEntry),
     /// A delete marker that is the only version of its key.
     LoneDeleteMarker(VersionEntry),
 }
 
-/// State of a scan over a version listing, which is sorted by key and then from newest to oldest.
+/// State of a scan over a version listing. The listing is sorted by key, and each key's versions go
+/// from newest to oldest.
 #[derive(Default)]
 pub struct ExpiryScan {
     current_key: String,
@@ -30,8 +31,10 @@ pub struct ExpiryScan {
 }
 
 impl ExpiryScan {
-    /// Processes the next version in the listing. Returns `[the previous key's lone delete marker,
-    /// this version]`, each only if it has expired.
+    /// Processes the next version in the listing, and returns up to two expired entries:
+    ///
+    /// 1. The previous key's delete marker, if it was that key's only version and has expired.
+    /// 2. This version, if it has expired.
     pub fn process_entry(
         &mut self,
         entry: VersionEntry,
@@ -75,7 +78,7 @@ impl ExpiryScan {
                 day_length,
             ));
             self.noncurrent_count += 1;
-            // Skip versions that Object Lock protects; a later scan expires them.
+            // Skip versions that Object Lock protects. A later scan will expire them.
             (has_expired && entry.attributes.is_deletable(now_ms, false))
                 .then_some(ExpiredEntry::Version(entry))
         };
@@ -84,7 +87,8 @@ impl ExpiryScan {
     }
 
     /// Finishes the current key. Returns the key's delete marker if it has expired and is the key's
-    /// only version. The caller must also call this at the end of the listing.
+    /// only version. `process_entry` calls this whenever the key changes. The caller must call it
+    /// at the end of the listing.
     pub fn finish(&mut self) -> Option<ExpiredEntry> {
         self.pending_delete_marker
             .take()

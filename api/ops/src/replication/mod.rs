@@ -1,8 +1,9 @@
-//! Bucket replication: the configuration, and the selection of changes to replicate. The metadata
-//! groups store the queue of changes, and the crate `tenfour-remote` sends the changes to the
+//! Bucket replication: stores the configuration, and selects the changes to replicate. The metadata
+//! service queues the selected changes, and the crate `tenfour-remote` sends them to the
 //! destination. [`replica`] is the receiving side.
 //!
-//! A remote is another S3 store for which the operator has configured credentials.
+//! A *remote* is another S3 store for which the operator has configured credentials. A *replica* is
+//! the copy of an object version at the destination.
 
 pub mod replica;
 
@@ -31,7 +32,7 @@ pub struct ReplicationDestination {
 }
 
 impl ReplicationDestination {
-    /// Returns the resource ARN against which [`USE_REMOTE_ACTION`] is authorized.
+    /// Returns the ARN that a policy must name as the resource of [`USE_REMOTE_ACTION`].
     pub fn arn(&self) -> String {
         format!("arn:aws:tenfour:::remote/{self}")
     }
@@ -71,8 +72,8 @@ pub struct Rule {
 /// A bucket's replication configuration, as stored in its settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationConfig {
-    /// Flattened, because the code that finds the buckets that use a remote expects `remote` at the
-    /// top level of the JSON.
+    /// Flattened, because `remote` must be at the top level of the JSON. Other code reads it there
+    /// to find out which buckets use a remote.
     #[serde(flatten)]
     pub destination: ReplicationDestination,
     /// Highest priority first.
@@ -82,7 +83,8 @@ pub struct ReplicationConfig {
     /// Identifies the scan that queues the bucket's existing versions. A new id starts a new scan.
     /// Do not rename this JSON field: the crate `tenfour-report` also reads it.
     scan_id: u64,
-    /// Set when an operator requests a resync: every rule then also selects existing versions.
+    /// Set when an operator requests a resync. Every rule then also selects the versions that
+    /// existed before the rule.
     is_resync: bool,
 }
 
@@ -113,7 +115,8 @@ impl ReplicationConfig {
         }
     }
 
-    /// Returns a bucket's configuration, which is parsed once and cached in `settings`.
+    /// Returns a bucket's replication configuration, if it has one. The parsed value is cached in
+    /// `settings`.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
         // Parsing cannot fail, because only `to_bucket_change` writes this document.
@@ -150,13 +153,16 @@ impl ReplicationConfig {
         ExistingVersionScan {
             id: self.scan_id,
             filters: enabled_rules(&self.rules).map(to_filter).collect(),
-            // Only a resync includes replicas. Otherwise, reversing the direction of replication
-            // would restore versions that were deleted at the original source.
+            // Replicas that this bucket has received are queued only by a resync. Otherwise,
+            // reversing the direction of replication would send them back, and restore versions
+            // that had been deleted at the original source.
             includes_replicas: self.is_resync,
         }
     }
 
-    /// Returns the rule that replicates a version.
+    /// Returns the rule that replicates a version. Only the first enabled rule whose prefix and
+    /// tags match is considered. Returns `None` if that rule excludes this kind of version, such as
+    /// a delete marker.
     pub fn rule_for(&self, key: &str, attributes: &Attributes) -> Option<&Rule> {
         enabled_rules(&self.rules)
             .find(|rule| rule.filter.matches(key, attributes))
@@ -182,11 +188,12 @@ fn new_scan_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Applies the bucket's replication rules to a command that may add a version. Sets the `order`
-/// (sort key) of the new version id to the current time. If a rule selects the version, marks it as
-/// pending replication.
+/// Applies the bucket's replication rules to a command that may add a version. Sets the new version
+/// id's `sequence`, which orders a key's versions, to the current time. If a rule selects the
+/// version, marks it as pending replication.
 ///
-/// The commit is rejected if `settings` are stale, so a new rule cannot miss a version.
+/// If `settings` are stale, the metadata service rejects the command. A new rule therefore cannot
+/// miss a version.
 pub fn apply_replication_rules(
     mut command: IndexCommand,
     settings: &BucketSettings,
@@ -216,8 +223,9 @@ pub fn apply_replication_rules(
             marker_params,
             ..
         } => (key, marker_params, None),
-        // Queue a version imported from another store as if a client had written it. Do not queue a
-        // replica; it can be recognized by its replication status.
+        // This version is either imported from another store, or a replica. Queue an imported
+        // version as if a client had written it. Do not queue a replica, which already has a
+        // replication status.
         IndexCommand::InsertCopiedVersion {
             key,
             manifest,
@@ -234,10 +242,10 @@ pub fn apply_replication_rules(
         }
         _ => return command,
     };
-    // A replica keeps its original's version id, and the id's `order` determines which version is
-    // current. Use the time as `order`, because the Raft log indexes of two clusters cannot be
-    // compared. With log indexes, an old version that is replicated after a failover could hide a
-    // newer write.
+    // A replica keeps its original's version id, and the id's `sequence` determines which version
+    // is current. Use the time as `sequence` instead of the Raft log index, because log indexes
+    // cannot be compared between clusters. With log indexes, an old version that is replicated
+    // after a failover could hide a newer write.
     new_version.attributes.id.sequence = now_ms();
     let Some(config) = ReplicationConfig::from_settings(settings) else {
         return command;

@@ -1,9 +1,10 @@
 //! The receiving side of replication between two tenfour clusters.
 //!
-//! A replica is written by an ordinary PutObject, CreateMultipartUpload or DeleteObject request,
-//! with extra headers for the original's version id, modification time and ETag. The header names
-//! start with `x-amz-`, so the signature must cover them. If the key already has that version, the
-//! request is rejected with `PreconditionFailed`.
+//! A *replica* is the copy of an object version (the *original*) from the source cluster. It is
+//! written by an ordinary PutObject, CreateMultipartUpload or DeleteObject request. Extra headers
+//! carry the original's version id, modification time and ETag. Their names start with `x-amz-`, so
+//! the signature must cover them. If the key already has that version, the request is rejected with
+//! `PreconditionFailed`.
 
 use super::DOCUMENT_NAME;
 use crate::conditions::parse_etag;
@@ -17,14 +18,14 @@ use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
 use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versioning};
 
-/// Carries the version id in the format of a version listing's pagination marker. Unlike the plain
-/// id, that format includes the sort position of a null or imported version.
+/// Carries the version id, formatted like a pagination marker of ListObjectVersions. Unlike the
+/// plain id, that format also says where a null or imported version sorts among the key's versions.
 const VERSION_HEADER: &str = "x-amz-tenfour-replica-version";
 /// `Last-Modified`, in milliseconds since the Unix epoch.
 const MODIFIED_MS_HEADER: &str = "x-amz-tenfour-replica-modified";
 const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
 /// Response header of GetBucketVersioning that holds the [`bucket_fingerprint`]. Its presence tells
-/// the source cluster that the bucket accepts replicas, and preserves their version id,
+/// the source cluster that this bucket accepts replicas and keeps their original version id,
 /// modification time and ETag.
 pub const FINGERPRINT_HEADER: &str = "x-tenfour-bucket";
 
@@ -71,8 +72,8 @@ impl ReplicaIdentity {
             Rejection::new("InvalidArgument", message)
         };
         let id = match version_id_text.and_then(|text| text.parse().ok()) {
-            // Bound the id's `order` (its sort key), because later writes of the key must be able
-            // to use higher values.
+            // Limit the id's `sequence`, which orders a key's versions. Later writes of the key
+            // must be able to use higher values.
             Some(VersionRef::Id(id)) if id.foreign_id.is_some() || id.sequence <= TIME_MS_MAX => id,
             _ => return Err(invalid_header_error(VERSION_HEADER)),
         };
@@ -143,7 +144,7 @@ impl ReplicaIdentity {
         ReplicationStatus::Replica.write_to(headers);
     }
 
-    /// Commits this replica as a delete marker, and returns its version id.
+    /// Writes a delete marker with the original's version id and time, and returns that id.
     pub async fn commit_delete_marker(
         &self,
         backend: &dyn Backend,

@@ -24,8 +24,8 @@ use tenfour_types::{Attributes, BucketName};
 
 /// A request to be authorized, for a bucket or for an object in it.
 ///
-/// A request without actions is allowed only for the bucket's owner and root, so that an operation
-/// with no IAM action mapping fails closed.
+/// A request that lists no IAM actions is allowed only for the bucket's owner and root. An
+/// operation whose actions were never specified therefore fails closed.
 #[derive(Clone)]
 pub struct AccessRequest {
     requester: Requester,
@@ -37,7 +37,7 @@ pub struct AccessRequest {
 
 #[derive(Default)]
 struct AccessDetails {
-    /// The actions that must all be allowed.
+    /// The IAM actions that must all be allowed.
     actions: Vec<&'static str>,
     /// The first of the operation's actions. It determines which condition keys the request has.
     main_action: &'static str,
@@ -98,8 +98,8 @@ impl AccessRequest {
         }
     }
 
-    /// Returns a copy that gets its own line in the audit log. Used for each additional object that
-    /// the request accesses.
+    /// Returns a copy that gets its own line in the audit log. Used when one request accesses
+    /// several objects, for each additional object.
     pub fn with_separate_audit_entry(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
         if let Some(request_context) = &mut request.requester.request_context {
@@ -108,8 +108,9 @@ impl AccessRequest {
         request
     }
 
-    /// Records that the request failed with the S3 error `code`. Ensures that the audit log has a
-    /// line for the request's own resource.
+    /// Records that the request failed with the S3 error `code`. If the first recorded decision is
+    /// missing or concerns another resource, adds a denial for this request's resource, so that the
+    /// audit log names it.
     pub fn record_failure(&self, code: &str) {
         let Some(context) = self.requester.request_context() else {
             return;
@@ -142,8 +143,8 @@ impl AccessRequest {
         });
     }
 
-    /// Returns a copy that reports `kind` in bucket notifications. Used for objects that are not
-    /// created by a PUT.
+    /// Returns a copy that reports `kind` in bucket notifications, instead of the default
+    /// `EventKind::Put`.
     pub fn with_event_kind(&self, kind: EventKind) -> Self {
         Self {
             event_kind: kind,
@@ -286,9 +287,11 @@ impl AccessRequest {
         }
     }
 
-    /// Authorizes the request against the cached configuration, and returns the bucket. On failure,
-    /// refreshes the configuration and retries. An anonymous request is not retried here, because
-    /// the front end refreshes the configuration for it, at a limited rate.
+    /// Authorizes the request against the gateway's cached cluster configuration, and returns the
+    /// bucket. On failure, refreshes the configuration and retries.
+    ///
+    /// An anonymous request is not retried here. The protocol front end refreshes the configuration
+    /// for such requests, at a limited rate.
     pub async fn authorize_with_refresh(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.requester.is_anonymous() => {
@@ -311,7 +314,7 @@ impl AccessRequest {
     fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
         let is_object_state_unknown =
             matches!(self.details.object_state, ObjectState::Unknown) && self.details.key.is_some();
-        // A PUT never needs the existing object: its tags and ACL apply to the new object.
+        // A PUT never needs the existing object, because only the new object's tags and ACL matter.
         is_object_state_unknown
             && !self.details.actions.contains(&PUT_OBJECT)
             && self
@@ -354,7 +357,7 @@ impl AccessRequest {
     }
 
     /// Returns the attributes that a GET or HEAD may report. Tags, retention and legal hold each
-    /// need a permission of their own.
+    /// need a separate permission, and are left out without it.
     pub fn visible_attributes<'a>(
         &self,
         config: &Config,
@@ -579,9 +582,9 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 }
 
 impl Authorize for AccessRequest {
-    /// Returns the name under which the request waits in the gateway's fair queues. Temporary
-    /// credentials count as their user or role, so that opening more sessions does not increase a
-    /// user's share.
+    /// Returns the name by which the gateway groups waiting requests, to share its resources fairly
+    /// among users. Temporary credentials count as their user or role, so that opening more
+    /// sessions does not increase a user's share.
     fn fair_queue_name(&self) -> &str {
         match self
             .requester
@@ -644,9 +647,9 @@ impl Authorize for AccessRequest {
     }
 }
 
-/// An authorizer for the internal object lookup that precedes an access decision. It checks the
-/// credentials and the bucket, but no policies or ACLs. The lookup's result must therefore not
-/// reach the client before the request itself is authorized.
+/// Authorizes the internal lookup of an object whose attributes are needed to authorize a request.
+/// It checks the credentials and the bucket, but no policies or ACLs. The lookup's result must
+/// therefore not reach the client before the request itself is authorized.
 pub struct LookupAuthorizer<'a>(pub &'a AccessRequest);
 
 impl LookupAuthorizer<'_> {

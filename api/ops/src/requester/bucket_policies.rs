@@ -1,5 +1,5 @@
-//! A bucket's policy and public access block. The policy is parsed once per version of the bucket's
-//! settings.
+//! A bucket's policy and its `PublicAccessBlock` configuration. The parsed policy is cached until
+//! the bucket's settings change.
 
 use super::stored_policy::{POLICY_DOCUMENT, StoredPolicy};
 use parking_lot::Mutex;
@@ -27,8 +27,8 @@ pub struct PublicAccessBlock {
 }
 
 impl PublicAccessBlock {
-    /// Reads the public access block from a bucket's settings. A new bucket has all four flags on;
-    /// deleting the block turns them all off.
+    /// Reads the public access block from a bucket's settings. A new bucket has no such document,
+    /// which turns all four flags on. Deleting the block turns them all off.
     pub fn from_settings(settings: &BucketSettings) -> Self {
         let document = settings.documents.get(PUBLIC_ACCESS_DOCUMENT);
         // A substring match suffices, since the gateway writes this document in a fixed format.
@@ -92,8 +92,8 @@ impl ParsedBucketPolicy {
     }
 }
 
-/// Returns whether a policy may have conditions on an object's existing tags. Also true if the text
-/// has Unicode escapes, which could hide the condition key's name.
+/// Returns whether a policy may have conditions on the tags of an existing object. Also true if the
+/// text has Unicode escapes, which could hide the condition key's name.
 pub(super) fn may_use_object_tags(policy_text: &str) -> bool {
     policy_text.contains("\\u")
         || policy_text

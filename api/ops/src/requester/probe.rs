@@ -60,8 +60,8 @@ pub struct Probe<'a> {
     config: &'a Config,
     requester: Requester,
     identity: Arc<Identity>,
-    /// The resource prefixes that the requester's identity and session policies name, without
-    /// `ARN_PREFIX`.
+    /// The fixed leading parts of the resource ARNs in the requester's identity policies and
+    /// session policies. `ARN_PREFIX` is stripped, so each starts with a bucket name.
     identity_resource_prefixes: Vec<String>,
 }
 
@@ -111,8 +111,8 @@ impl<'a> Probe<'a> {
             .collect()
     }
 
-    /// Tests `s3:CreateBucket` and `s3:PutObject`, and returns those that the requester may perform
-    /// on at least one bucket. Bucket policies and ACLs are not considered.
+    /// Returns which of `s3:CreateBucket` and `s3:PutObject` the requester may perform on at least
+    /// one bucket. Bucket policies and ACLs are not considered.
     pub fn actions_allowed_somewhere(&self) -> Vec<&'static str> {
         let is_allowed = |action: &str, is_object_action: bool| {
             let resource_patterns =
@@ -142,7 +142,7 @@ impl<'a> Probe<'a> {
     }
 
     /// Returns the actions that are allowed on the bucket and on the object `key`. If `key` is
-    /// `None`, object actions are checked for all objects below `prefix`.
+    /// `None`, an object action is returned only if it is allowed on all objects below `prefix`.
     pub fn allowed_actions(
         &self,
         bucket: &Bucket,
@@ -187,8 +187,9 @@ impl<'a> Probe<'a> {
         BROWSING_ACTIONS.map(|action| self.is_action_allowed(bucket, action, prefix, None))
     }
 
-    /// Returns the outermost prefixes below `parent_prefix` on which the requester has a list, read or
-    /// write permission that it lacks on `parent_prefix`. A user's home directory is an example.
+    /// Returns the prefixes below `parent_prefix` where the requester gains a list, read or write
+    /// permission, such as a user's home directory. A prefix nested inside another result is left
+    /// out.
     pub fn granted_prefixes(&self, bucket: &Bucket, parent_prefix: &str) -> Vec<String> {
         let settings = self.config.settings.get(&bucket.id);
         let parsed_policy =

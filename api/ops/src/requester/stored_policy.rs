@@ -1,5 +1,5 @@
-//! The stored form of a bucket policy: its text, then a NUL and a JSON object with the unique ids
-//! of the principals that it names.
+//! The stored form of a bucket policy: its text, then a NUL, then a JSON object. That object holds
+//! the unique ids of the IAM users and roles (principals) that the policy names.
 //!
 //! The text and the ids share one document so that they change atomically. A NUL cannot occur in
 //! the text, which is JSON.
@@ -20,8 +20,8 @@ const PRINCIPAL_IDS_LEVEL: Level = Level(4);
 pub struct StoredPolicy<'a> {
     /// The policy text, as the client sent it.
     pub text: &'a str,
-    /// Empty if the policy was stored below `PRINCIPAL_IDS_LEVEL`. Its principals are then matched
-    /// by ARN.
+    /// Empty if the policy was stored while the cluster's feature level was below
+    /// `PRINCIPAL_IDS_LEVEL`. The policy's principals are then matched by ARN.
     pub principal_ids: PrincipalIds,
 }
 
@@ -50,8 +50,8 @@ impl<'a> StoredPolicy<'a> {
         format!("{}\0{}", self.text, serde_json::json!(self.principal_ids))
     }
 
-    /// Parses the policy, without the validation that new policies get. Another release, with
-    /// different validation rules, may have stored this policy.
+    /// Parses the policy. Skips the validation that new policies get, because a release with
+    /// different validation rules may have stored this one.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.principal_ids))
     }

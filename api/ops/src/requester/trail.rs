@@ -48,12 +48,12 @@ struct TrailState {
 }
 
 impl AuditTrail {
-    /// Records a decision. Replaces any earlier decision for the same action and resource, since
-    /// that one was made with an older configuration.
+    /// Records a decision. Replaces any earlier decision for the same action and resource, which
+    /// was made under an older cluster configuration.
     pub fn record_verdict(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
-        // Drop verdicts with an empty action. Such a verdict is a denial from an earlier attempt to
-        // authorize this request, which failed before it evaluated any action.
+        // Drop verdicts with an empty action. They are left by an earlier attempt to authorize this
+        // request, which was denied before any action was evaluated.
         verdicts.retain(|recorded_verdict| !recorded_verdict.action.is_empty());
         let has_same_action_and_resource = |recorded_verdict: &&mut Verdict| {
             recorded_verdict.action == verdict.action
@@ -111,8 +111,8 @@ impl AuditTrail {
         })
     }
 
-    /// Like [`AuditTrail::first_entry`], but returns only the verdict, and moves it out of the trail to
-    /// avoid a clone. The trail is incomplete afterwards.
+    /// Removes and returns the verdict of [`AuditTrail::first_entry`]. This avoids a clone, but
+    /// leaves the trail incomplete.
     pub fn take_first_verdict(&self) -> Option<Verdict> {
         let mut state = self.0.lock();
         match state.reported_verdict_position() {
@@ -127,7 +127,8 @@ impl AuditTrail {
         }
     }
 
-    /// Returns one entry per resource with a decision, starting with the request's main resource.
+    /// Returns one entry for each resource that has a verdict, starting with the request's main
+    /// resource.
     pub fn entries(&self) -> Vec<Entry> {
         let state = self.0.lock();
         state

@@ -16,7 +16,7 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// Maximum number of queued spans; further ones are dropped.
+/// Maximum number of queued spans. Further spans are dropped.
 const QUEUED_SPANS_MAX: usize = 20_000;
 /// Maximum number of spans per export request.
 const BATCH_SPANS_MAX: usize = 1000;
@@ -29,10 +29,9 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 pub struct TracingConfig {
     /// URL of the collector, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// Fraction of requests to trace, from 0 to 1. If the client sends a trace context, its sampled
-    /// flag decides instead.
+    /// Fraction of requests to trace, from 0 to 1. Not used for a request that carries a W3C trace
+    /// context. Such a request is traced if the context's `sampled` flag is set.
     pub sample_rate: f64,
-    /// This gateway's name.
     pub gateway_name: String,
 }
 
@@ -67,7 +66,8 @@ struct TracerState {
 }
 
 impl Tracer {
-    /// Starts exporting traces on the current runtime, until the last clone is dropped.
+    /// Creates a tracer, and spawns its export task on the current runtime. The task runs until the
+    /// tracer's last clone is dropped.
     pub fn open(config: TracingConfig) -> Result<Self, TracingError> {
         if !(0.0..=1.0).contains(&config.sample_rate) {
             return Err(TracingError::InvalidSampleRate(

@@ -1,10 +1,12 @@
-//! OpenTelemetry traces of individual requests: what a request waited for, and when each disk
-//! responded.
+//! OpenTelemetry traces of individual requests. A trace shows what a request waited for, and when
+//! each disk responded.
 //!
-//! The trace is stored in a task-local while the request is polled, and the request's operations
-//! add their spans to it. Traces are not propagated to storage nodes or metadata replicas, so spans
-//! show response times as seen by the gateway. For an untraced request, each span costs one
-//! task-local lookup.
+//! The trace is stored in a task-local while the request's future is polled. The request's
+//! operations add their spans to it. For an untraced request, each span costs one task-local
+//! lookup.
+//!
+//! Traces are not propagated to storage nodes or metadata replicas, so spans show response times as
+//! seen by the gateway.
 
 mod export;
 mod otlp;
@@ -86,7 +88,7 @@ impl Trace {
     }
 }
 
-/// Returns the trace of the request that is being polled.
+/// Returns the current request's trace, or `None` if the request is not traced.
 pub fn current() -> Option<Arc<Trace>> {
     CURRENT.try_with(Arc::clone).ok()
 }
@@ -124,7 +126,8 @@ pub async fn with_span<F: Future>(name: &'static str, future: F) -> F::Output {
     output
 }
 
-/// Records a span for a shard operation that finished or was abandoned.
+/// Records a span for a shard operation that finished or was abandoned. `describe_shard` returns
+/// the shard's location and the error, if any. It is called only if the request is traced.
 pub fn record_shard_span(
     name: &'static str,
     started_at: Instant,

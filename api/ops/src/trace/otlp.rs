@@ -10,8 +10,8 @@ const SPAN_KIND_SERVER: u8 = 2;
 const SPAN_KIND_CLIENT: u8 = 3;
 /// OTLP status code of a failed span.
 const STATUS_CODE_ERROR: u8 = 2;
-/// Paths are truncated to this many bytes to bound memory: clients can send long paths, and many
-/// spans may be queued if the collector is slow.
+/// Paths are truncated to this many bytes, to bound memory use. Clients can send long paths, and
+/// many spans may be queued if the collector is slow.
 const PATH_BYTES_MAX: usize = 1000;
 
 /// The result of a traced request.
@@ -23,7 +23,7 @@ pub struct FinishedRequest {
     pub method: String,
     /// The URL path, without the query.
     pub path: String,
-    /// `None` if the client disconnected.
+    /// The HTTP status, or `None` if the client disconnected.
     pub status: Option<u16>,
     /// Total duration of the request.
     pub duration: Duration,

@@ -1,5 +1,5 @@
-//! Handles `GetMany`. The objects are written back to back into the client's buffer, so many small
-//! objects need only one RDMA WRITE.
+//! Handles `GetMany`, which reads a batch of objects (items). The objects are written back to back
+//! into the client's buffer, so many small objects need only one RDMA WRITE.
 
 use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
@@ -99,8 +99,8 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    /// Returns a `RequestState` and the read request of each item. The caller reuses the one
-    /// `RequestState` for the audit record and metrics of each item in turn.
+    /// Builds the read request of each item. Also returns one `RequestState`, which the caller
+    /// reuses for the audit record and metrics of each item in turn.
     fn prepare_reads(
         &self,
         batch_access: &AccessRequest,
@@ -135,8 +135,9 @@ impl SessionContext {
         Ok((item_state, items.iter().map(to_read).collect()))
     }
 
-    /// Writes an object's data to the client, after the previous object's. The inner error fails
-    /// only this object. The outer error means that nothing more can be written to the client.
+    /// Writes an object's data to the client's buffer, right after the previous object. The inner
+    /// error fails only this object. The outer error means that nothing more can be written to the
+    /// client.
     async fn write_object(
         &self,
         writer: &mut ClientMemoryWriter<'_>,

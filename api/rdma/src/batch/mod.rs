@@ -1,5 +1,6 @@
-//! The batch requests `GetMany` and `PutMany`: receiving their items, and sending their results. An
-//! item is one object to read or write.
+//! The batch requests `GetMany` and `PutMany`. An *item* is one object to read or write. The client
+//! sends the items in *follow-up* messages after the request. This module receives them, and sends
+//! back their results.
 //!
 //! Each item is authorized, audited and counted in the metrics as if it were a separate request. An
 //! error that fails the whole batch is audited and counted once.
@@ -26,8 +27,8 @@ use tokio::time::{Instant, timeout_at};
 const ITEMS_PER_PERMIT: u32 = 32;
 
 impl SessionContext {
-    /// Validates a batch's item count and version selector, and takes the batch's extra permits
-    /// from the user's limit on requests in flight.
+    /// Validates a batch's item count and version selector, and acquires its extra permits. Fails
+    /// with `SlowDown` if the user has too few left.
     fn admit_batch(
         &self,
         version_selector: VersionSelector<'_>,
@@ -72,9 +73,9 @@ impl SessionContext {
         Instant::now() + self.server.idle_timeout.scaled()
     }
 
-    /// Starts the audit record and metrics of the item at `item_index` in the batch. `request` is the
-    /// item expressed as a standalone request. Returns the item's state, and either its access
-    /// request or its rejection.
+    /// Starts the audit record and metrics of one item. `request` is the item expressed as a
+    /// standalone request. Returns the item's state, and either the `AccessRequest` to authorize or
+    /// the reason why the item is rejected.
     fn start_item(
         &self,
         (batch_access, batch_state): (&AccessRequest, &RequestState),

@@ -1,5 +1,5 @@
-//! Handles `GetMany` with the selector `?open`, which opens an object handle for each item instead
-//! of reading its data.
+//! Handles a `GetMany` request that is marked with `?open`. Instead of reading each object's data,
+//! it opens a handle through which the client can read the object later.
 
 use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
@@ -48,9 +48,10 @@ impl SessionContext {
             open_results.into_iter().zip(reads).zip(item_states)
         {
             let result = open_result.and_then(|open_result| {
-                // The object has not been imported from the other store yet. It must be copied
-                // before a handle can be opened, which could delay the batch for minutes. On
-                // `SlowDown`, the client retries the item as a separate request.
+                // The bucket is being imported from another S3 store, and this object has not been
+                // copied yet. Opening a handle would have to copy it first, which could delay the
+                // batch for minutes. Return `SlowDown`, so that the client retries the item as a
+                // separate request.
                 if open_result.is_from_import_source() {
                     return Err(slow_down());
                 }

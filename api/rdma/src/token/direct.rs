@@ -1,5 +1,6 @@
-//! Direct reads for HTTP requests whose RDMA descriptor names a dynamically connected (DC) target.
-//! The nodes write the data straight into the client's memory.
+//! Direct reads for HTTP requests, in which the storage nodes write an object's data straight into
+//! the client's memory. The request's RDMA descriptor must name a dynamically connected (DC)
+//! target, which any node can reach without setting up a connection.
 
 use super::outgoing::DeliverError;
 use crate::direct::{byte_range, for_each_stripe, undelivered_chunk_ranges};
@@ -14,8 +15,9 @@ use tokio::sync::Semaphore;
 /// The GID and LID of a client's port.
 type PortAddress = (Option<[u8; 16]>, u16);
 
-/// The windows (limits on bytes in flight) of the client RDMA ports that have direct reads in
-/// progress. These clients have no session, so all requests for one port share a window.
+/// Limits the bytes in flight to each client RDMA port that has direct reads in progress. Each
+/// limit (*window*) is a semaphore. These clients have no session to keep a window in, so all
+/// requests for one port share one.
 #[derive(Default)]
 pub(super) struct PortWindows(Mutex<HashMap<PortAddress, Weak<Semaphore>>>);
 
@@ -35,9 +37,9 @@ impl PortWindows {
     }
 }
 
-/// Asks the storage nodes to write a body to `dc_memory`, which must be large enough. The gateway
-/// itself writes each range that no node delivered, by calling `write_range` with the range's data
-/// stream, offset and length.
+/// Asks the storage nodes to write `body` to `dc_memory`, which must be large enough. The gateway
+/// itself writes each range that no node delivered. It does so by calling `write_range` with the
+/// range's data stream, offset and length.
 ///
 /// If all nodes of a stripe fail, they probably cannot reach the client, so the gateway writes the
 /// rest of the body. Otherwise every further stripe would have to wait for its nodes to time out.

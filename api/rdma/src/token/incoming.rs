@@ -1,7 +1,10 @@
-//! Receives the body of an HTTP PUT or UploadPart over RDMA: by RDMA READs from the client's
-//! memory, or from a staging buffer that the client has written and can no longer access.
+//! Receives the body of an HTTP PUT or UploadPart over RDMA, in one of two ways:
 //!
-//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, and every
+//! - Pull: the gateway fetches the body from the client's memory with RDMA READs.
+//! - Staged: the client has written the body into a gateway buffer (the staging buffer), and can no
+//!   longer access it.
+//!
+//! Invariant: `finish` succeeds only if exactly the declared number of bytes arrived, and every
 //! digest and checksum from the client is correct.
 
 use super::super::body::{ReceivedChunk, copy_from_chunk};
@@ -30,8 +33,8 @@ pub struct ExpectedChecksums {
     pub stored_kinds: Vec<ChecksumKind>,
 }
 
-/// The body of an HTTP request whose RDMA token header describes where the data is. The data
-/// arrives over RDMA.
+/// The body of an HTTP request whose data arrives over RDMA. The request's RDMA token header says
+/// where the data is.
 pub struct RdmaBodySource {
     size: u64,
     bytes_read: u64,
@@ -73,7 +76,8 @@ impl PullTransfer {
         }
     }
 
-    /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
+    /// Posts as many READs as memory allows, up to `GRANTED_CHUNKS_MAX`. Waits for memory only if
+    /// no READ is in flight.
     async fn post_reads(&mut self) -> Result<(), TransferError> {
         while self.pending_reads.len() < GRANTED_CHUNKS_MAX && self.unrequested_bytes > 0 {
             let chunk_len = usize::try_from(self.unrequested_bytes)
@@ -116,7 +120,8 @@ impl PullTransfer {
         let Some((pending_read, ..)) = self.pending_reads.front_mut() else {
             return Ok(None);
         };
-        // Leave the READ queued until it completes, since this future may be dropped meanwhile.
+        // Leave the READ in `pending_reads` until it completes, because this future may be
+        // cancelled meanwhile.
         let read_result = pending_read.wait().await;
         let Some((_, chunk_len, permit)) = self.pending_reads.pop_front() else {
             return Ok(None);
@@ -180,8 +185,8 @@ impl RdmaBodySource {
     }
 
     /// Waits for the outstanding READs of a failed PUT. Call this before sending the error, because
-    /// the client then revokes access to its memory. A READ that arrives after that would break the
-    /// connection, and fail all its other transfers.
+    /// the client revokes access to its memory when it receives the error. A READ that arrives
+    /// after that would break the connection, and fail all its other transfers.
     pub async fn drain_transfers(&mut self) {
         let Transfer::Pull(pull) = &mut self.transfer else {
             return;
@@ -191,8 +196,8 @@ impl RdmaBodySource {
         }
     }
 
-    /// Converts the error of a failed PUT to a rejection. If a failed RDMA transfer caused that
-    /// error, reports the transfer's error instead.
+    /// Converts the error of a failed PUT to an S3 error. If the cause was a failed RDMA transfer,
+    /// reports the transfer's error instead.
     pub fn take_rejection(&mut self, error: WriteError) -> Rejection {
         match self.transfer_error.take() {
             Some(transfer_error) => transfer_error.into(),

@@ -1,4 +1,4 @@
-//! A range of client memory, as described by a request's RDMA descriptor.
+//! A range of client memory, as described by the RDMA descriptor in an HTTP request's header.
 
 use tenfour_rdma::RemoteAddress;
 use tenfour_types::rdma_token::{DcDescriptor, RcToken, SessionId};

@@ -1,19 +1,18 @@
 //! S3 requests over HTTP whose bodies are transferred over RDMA. This module connects to the queue
 //! pairs of third-party clients, and transfers request and response bodies over them. A request
-//! header describes the client's memory with an RDMA token, also called a descriptor. The HTTP side
-//! is in the S3 crate (`api/s3`); the header formats are in `tenfour_types::rdma_token`.
+//! header describes the client's memory with an RDMA *token*, also called a *descriptor*. The HTTP
+//! side is in the S3 crate (`api/s3`). The header formats are in `tenfour_types::rdma_token`.
 //!
-//! There are three modes.
+//! There are three modes:
 //!
-//! A *connection* (`/.s3rdma-rc/connect`) carries many transfers. Each request names client memory,
-//! which the gateway reads or writes. The client cannot access any gateway memory.
-//!
-//! A *dynamically connected (DC) target* (NVIDIA cuObject) works the same way, but needs no
-//! connection: the descriptor has all the addressing that a DC-capable device needs.
-//!
-//! A *negotiated transfer* (`/.hipobj-rc/…`) is set up for a single request. For a PUT, the client
-//! writes into a gateway buffer that is exactly as long as the object. Only that client's queue
-//! pair can access the buffer, and its access is revoked before any data is used.
+//! - A *connection* (`/.s3rdma-rc/connect`) carries many transfers. Each request names client
+//!   memory, which the gateway reads or writes. The client cannot access any gateway memory.
+//! - A *dynamically connected (DC) target* (NVIDIA cuObject) works the same way, but needs no
+//!   connection. The descriptor has all the addressing that a DC-capable device needs.
+//! - A *negotiated transfer* (`/.hipobj-rc/…`) serves a single request. The client first *prepares*
+//!   it, and then reports that it is *ready*. For a PUT, the client writes into a gateway buffer
+//!   that is exactly as long as the object. Only that client's queue pair can access the buffer,
+//!   and its access is revoked before any data is used.
 //!
 //! The RDMA device is opened, and memory is registered, when the first client connects. Neither the
 //! device handle nor the memory is shared with the cluster's internal traffic or with the native
@@ -71,8 +70,8 @@ const DEFAULT_DC_KEY: u64 = 0xffee_ddcc;
 /// Configuration of the RDMA transfers that HTTP requests describe with a token.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
-    /// Total registered memory for clients, in bytes. The default, 0, disables these transfers, and
-    /// every request for one is declined.
+    /// Total registered memory for clients, in bytes. The default is 0, which disables these
+    /// transfers.
     pub memory_bytes: usize,
     /// The IP address at which clients reach the RDMA device. By default, the first usable device
     /// and address are used.
@@ -82,8 +81,8 @@ pub struct TokenConfig {
     pub dc_key: u64,
     /// Idle connections are closed after this long; 5 minutes by default.
     pub idle_timeout: Duration,
-    /// Time that a client has between preparing a negotiated transfer and reporting that it is
-    /// ready; 10 s by default. The transfer then expires.
+    /// A prepared transfer expires unless the client reports that it is ready within this time; 10
+    /// s by default.
     pub ready_timeout: Duration,
     /// How long to wait for a client's RDMA WRITE; 30 s by default.
     pub write_timeout: Duration,
@@ -114,8 +113,7 @@ impl Default for TokenConfig {
 /// Why an RDMA transfer failed. Nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TransferError {
-    /// The descriptor is malformed, names a connection that does not exist, or has too small a
-    /// buffer.
+    /// The descriptor is malformed, its connection does not exist, or its buffer is too small.
     #[error("{0}")]
     Invalid(String),
     /// This gateway cannot serve the descriptor.
@@ -199,7 +197,7 @@ pub struct TokenService {
 enum DeviceState {
     Closed,
     Failed(Instant, String),
-    /// The open device, and when its presence was last checked.
+    /// The open device, and the time of the last check that it still exists.
     Open(Arc<OpenDevice>, Instant),
 }
 
@@ -312,8 +310,8 @@ impl TokenService {
         }
     }
 
-    /// Connects to a client's queue pair. Only the user `owner` may use the connection, for any
-    /// number of transfers.
+    /// Connects to a client's queue pair. The connection serves any number of transfers, but only
+    /// for requests signed with the access key `owner`.
     pub async fn connect(
         &self,
         owner: &str,

@@ -1,4 +1,5 @@
-//! The state of a negotiated transfer, which is set up for a single HTTP request and runs once.
+//! The state of a negotiated RDMA transfer, which serves a single HTTP request. The client first
+//! prepares the transfer, and then runs it once.
 
 use super::super::memory::{ClientAllocator, MemoryPermit};
 use super::super::users::UserConnection;
@@ -27,8 +28,8 @@ pub struct NegotiatedTransfer {
     pub(super) permits: SessionPermits,
 }
 
-/// Counts a transfer against the per-user and gateway-wide limits on sessions (connections and
-/// prepared transfers), until dropped.
+/// Counts a transfer against two limits until dropped: one per user, and one for the gateway. Each
+/// limits the total number of connections and prepared transfers.
 pub(super) struct SessionPermits {
     pub(super) _per_user_permit: UserConnection,
     pub(super) _gateway_permit: OwnedSemaphorePermit,

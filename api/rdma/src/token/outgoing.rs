@@ -1,6 +1,6 @@
-//! Writes a GET's data into a client's memory with RDMA WRITEs. The data is copied once into
-//! registered memory, and written in order. Success is reported only after the device has completed
-//! the last WRITE.
+//! Writes the data of an HTTP GET into a client's memory with RDMA WRITEs. The data is copied once
+//! into registered memory, and written in order. Success is reported only after the device has
+//! completed the last WRITE.
 //!
 //! Invariant: no WRITE arrives after the transfer has succeeded, failed or been cancelled, so the
 //! client may then reuse its memory.
@@ -126,9 +126,9 @@ impl TokenMemoryWriter<'_> {
         Ok(())
     }
 
-    /// Leases a buffer for the next chunk. If no buffer is free, waits for this transfer's own
+    /// Allocates a buffer for the next chunk. If no buffer is free, waits for this transfer's own
     /// WRITEs to complete. Waits for other requests to free memory only when this transfer has no
-    /// WRITE in flight.
+    /// WRITE in flight, which avoids deadlock.
     async fn allocate_chunk(&mut self) -> Result<OutgoingChunk, TransferError> {
         let chunk_len = usize::try_from(self.body_len - self.copied_bytes)
             .unwrap_or(usize::MAX)

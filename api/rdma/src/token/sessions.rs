@@ -1,8 +1,9 @@
-//! The RDMA sessions of HTTP clients, with their owners and expiry. A session is a connection or a
-//! prepared single-use transfer.
+//! Tracks the RDMA sessions of HTTP clients, their owners and expiry. A session is a connection, or
+//! a single-use transfer that a client has set up but not started (a prepared transfer).
 //!
-//! Invariants: a session can be looked up only by its owner, and ends when its queue pair breaks or
-//! is closed. A session with a transfer in progress never expires as idle.
+//! Invariants: only the access key that created a session (its owner) can look it up. A session
+//! ends when its queue pair fails or is closed. A connection never expires as idle while a request
+//! is using it.
 
 use super::super::memory::ClientAllocator;
 use super::super::users::UserConnection;
@@ -73,7 +74,7 @@ impl Connection {
     }
 }
 
-/// A connection in use by a request.
+/// Marks a connection as in use by a request until dropped.
 pub(super) struct ConnectionGuard {
     connection: Arc<Connection>,
     /// The connection's id and the table that holds it. `None` for a single-use connection.
@@ -158,7 +159,7 @@ impl RdmaSessions {
         id
     }
 
-    /// Returns a connection for one request to use, if it belongs to the user `owner`.
+    /// Returns a connection for one request to use, if it belongs to the access key `owner`.
     pub(super) fn borrow_connection(&self, owner: &str, id: SessionId) -> Option<ConnectionGuard> {
         let table = self.table.lock();
         let connection = table
@@ -192,7 +193,7 @@ impl RdmaSessions {
         }
     }
 
-    /// Removes and returns a transfer of this user. The caller runs it or drops it.
+    /// Removes and returns a prepared transfer, if it belongs to the access key `owner`.
     pub(super) fn take_transfer(&self, owner: &str, id: SessionId) -> Option<PendingTransfer> {
         let mut table = self.table.lock();
         let is_owner = table

@@ -1,13 +1,12 @@
-//! Negotiated transfers (the `hipobj-rc-v2` protocol): each is prepared, and then either runs once
-//! or is cancelled.
+//! Negotiated transfers (the `hipobj-rc-v2` protocol). Each moves the body of one HTTP request over
+//! RDMA. The client first prepares the transfer, and then either runs it once or cancels it. When
+//! it prepares the transfer, the client chooses a 32-bit *cookie* that identifies it.
 //!
-//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared. The client
-//! sends the data in an RDMA WRITE with immediate data. When that WRITE arrives, the gateway
-//! revokes the client's access. The buffer need not be zeroed first: it is exactly as long as the
-//! object, so the WRITE overwrites all of its previous contents.
-//!
-//! The client chooses a cookie when it prepares the transfer. The cookie is also the WRITE's
-//! immediate data.
+//! For a PUT, the gateway exposes a buffer to the client's queue pair when the transfer is
+//! prepared. The client sends the data in an RDMA WRITE, with the cookie as immediate data. When
+//! that WRITE arrives, the gateway revokes the client's access. The buffer need not be zeroed
+//! first. It is exactly as long as the object, so the WRITE overwrites all of its previous
+//! contents.
 //!
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 

@@ -1,13 +1,13 @@
 //! Buffers request bodies other than object data (XML, JSON). Size limits, transfer rate and
 //! declared digests are checked before the S3 library (`s3s`) reads a body.
 //!
-//! The body is copied and passed to the library as a single HTTP body frame. The library keeps
-//! every frame that it receives. Without the copy, each frame would keep a whole socket receive
-//! buffer allocated, however short the frame is.
+//! The body is copied into one buffer, and passed to the library as a single HTTP body frame. The
+//! library keeps every frame that it receives. Without the copy, each frame would keep a whole
+//! socket receive buffer allocated, however short the frame is.
 //!
 //! The library reports every body failure as an internal error. The real error is therefore stored
-//! in a shared `BodyState`, from which the response is built. `BodyState` also holds the body's
-//! memory reservation until the response has been produced.
+//! in a `BodyState`, where the code that builds the response can find it. `BodyState` also holds
+//! the body's memory reservation until the response has been produced.
 
 use super::expected::{ExpectedDigests, parse_trailer_checksum, parse_transient_trailer_checksum};
 use super::memory::MemoryBudget;
@@ -90,8 +90,8 @@ pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
 }
 
 /// Wraps a body for `s3s`. The body is received in full when first polled. If `is_aws_chunked` is
-/// set, digests are not verified here, because they cover the data without its `aws-chunked`
-/// framing.
+/// set, digests are not verified here, because they apply to the data after the `aws-chunked`
+/// framing has been removed.
 pub fn buffer_and_verify_body<B>(
     body: B,
     limits: BodyLimits,

@@ -23,7 +23,8 @@ pub struct SeedSignature {
     pub signature: String,
 }
 
-/// Verifies chunk signatures, each of which covers the previous one: `AWS4-HMAC-SHA256-PAYLOAD` in
+/// Verifies chunk signatures. Each signature also covers the previous one. See
+/// `AWS4-HMAC-SHA256-PAYLOAD` in
 /// <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
 pub struct ChunkVerifier {
     signing_key: SigningKey,
@@ -35,8 +36,8 @@ pub struct ChunkVerifier {
 }
 
 impl ChunkVerifier {
-    /// `credential_scope` is `date/region/service/aws4_request`; `seed_signature` is the verified signature of
-    /// the request's headers.
+    /// `credential_scope` is `date/region/service/aws4_request`. `seed_signature` is the verified
+    /// signature of the request's headers.
     pub fn new(
         secret_key: &str,
         amz_date: &str,
@@ -53,7 +54,8 @@ impl ChunkVerifier {
         }
     }
 
-    /// Starts a chunk. `claimed_signature` is the one from the chunk's header; `end_chunk` verifies it.
+    /// Starts a chunk whose header carries `claimed_signature`. `end_chunk` verifies that
+    /// signature.
     pub fn start_chunk(&mut self, claimed_signature: &str) {
         claimed_signature.clone_into(&mut self.claimed_signature);
     }

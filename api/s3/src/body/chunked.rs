@@ -127,8 +127,8 @@ impl AwsChunkedDecoder {
         }
     }
 
-    /// Accounts for data that the caller took from a frame after [`DecodeStep::Data`]. Verifies the
-    /// chunk's signature if `data` completes the chunk.
+    /// Advances the decoder past `data`, which the caller took from a frame after
+    /// [`DecodeStep::Data`]. Verifies the chunk's signature if `data` completes the chunk.
     pub fn consume(&mut self, data: &[u8]) -> Result<(), FramingError> {
         let State::Data(remaining_bytes) = &mut self.state else {
             return Err(FramingError::Malformed("data was received outside a chunk"));

@@ -1,5 +1,7 @@
 //! Parses the digests that a request declares for its body: Content-MD5 and `x-amz-checksum-*`. A
-//! checksum is either in a header, or in a trailer that a header announces.
+//! checksum is either in a header, or in a trailer that is named in the `x-amz-trailer` header.
+//!
+//! Most checksums are stored with the object. A *transient* checksum is verified but not stored.
 
 use crate::errors::{self, Rejection};
 use crate::query::Query;
@@ -13,7 +15,6 @@ use tenfour_ops::transfer::SourceError;
 use tenfour_ops::transient::{TransientChecksum, TransientChecksumKind};
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// Prefix of checksum headers.
 const CHECKSUM_HEADER_PREFIX: &str = "x-amz-checksum-";
 /// Suffixes of the `x-amz-checksum-*` headers that carry no checksum.
 const NON_CHECKSUM_SUFFIXES: [&str; 3] = ["algorithm", "mode", "type"];
@@ -34,8 +35,7 @@ pub struct ExpectedDigests {
     pub transient_checksum: Option<TransientChecksum>,
 }
 
-/// A checksum algorithm. Its checksums are either stored with objects, or transient (verified but
-/// not stored).
+/// A checksum algorithm, classified by whether its checksums are stored with the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ChecksumAlgorithm {
     Stored(ChecksumKind),
@@ -144,7 +144,7 @@ impl ExpectedDigests {
     }
 
     /// Returns the client's checksum algorithm. Returns `None` if there is none, or if it is
-    /// transient (verified but not stored).
+    /// transient.
     pub fn kind(&self) -> Option<ChecksumKind> {
         self.checksum
             .as_ref()
@@ -163,9 +163,9 @@ impl ExpectedDigests {
     }
 }
 
-/// Rejects transient checksums (verified but not stored). Use this for requests whose body is not
-/// the object data, such as CopyObject or CompleteMultipartUpload. A transient checksum can be
-/// verified only while the client sends the data.
+/// Rejects transient checksums. They can be verified only while the client sends the object's data.
+/// Use this for requests whose body is not that data, such as CopyObject or
+/// CompleteMultipartUpload.
 pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> {
     match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {
         Some((name, _)) => Err(invalid_request_error(format!(
@@ -253,7 +253,8 @@ pub fn parse(kind: ChecksumKind, text: &[u8]) -> Option<Checksum> {
     })
 }
 
-/// Formats a checksum for a response: base64, followed by the part count if it is composite.
+/// Formats a checksum in base64, for a response header. A composite checksum, which is computed
+/// from the checksums of the parts, gets the suffix `-<part count>`.
 pub fn to_header_value(checksum: &Checksum) -> String {
     let value = STANDARD.encode(&checksum.value);
     checksum
@@ -312,7 +313,7 @@ pub fn parse_trailer_checksum(
     })
 }
 
-/// Parses the trailer of a checksum that is not stored with objects.
+/// Finds and parses the trailer that holds a transient checksum of this kind.
 pub fn parse_transient_trailer_checksum(
     kind: TransientChecksumKind,
     trailers: &[(String, String)],

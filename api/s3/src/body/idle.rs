@@ -1,5 +1,5 @@
-//! Tracks idle clients, so that the longest-idle client can be evicted when the connection limit is
-//! reached and new clients are waiting.
+//! Tracks idle HTTP connections. When the connection limit is reached and new clients are waiting,
+//! the connection that has been idle longest is closed (*evicted*).
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// Sort key of an idle connection: the time from which it may be evicted, and a unique sequence
-/// number. The time may be in the future.
+/// Sort key of an idle connection: the time from which it counts as idle, and a unique sequence
+/// number. The time may be in the future. The connection cannot be evicted before then.
 pub type IdleKey = (Instant, u64);
 
 /// Connections ordered by how long they have been idle.
@@ -61,7 +61,7 @@ impl StalledUploaders {
         }
     }
 
-    /// Resolves when the calling client is evicted to make room for another connection. Eviction is
+    /// Resolves when the calling client is evicted to admit another connection. Eviction is
     /// possible only after the grace period, which starts with this call.
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace_period).await;

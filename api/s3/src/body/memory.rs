@@ -12,7 +12,7 @@ use tokio::time::timeout;
 const BYTES_PER_PERMIT: u64 = 1 << 10;
 /// How long a body waits for memory before it is rejected.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a body has waited this long for memory, slow clients that hold memory are evicted.
+/// After a body has waited this long for memory, slow clients that hold memory are disconnected.
 const SHORTAGE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Memory shared by all buffered bodies.

@@ -1,6 +1,6 @@
-//! Request bodies. Object data is streamed from the socket into the PUT pipeline's buffers
-//! (`payload`). Other bodies (XML and JSON) are buffered completely ([`buffered`]) before the S3
-//! library (`s3s`) parses them.
+//! Request bodies. The `payload` module streams object data from the socket into the PUT pipeline's
+//! buffers. The [`buffered`] module receives XML and JSON bodies in full, before the S3 library
+//! (`s3s`) parses them.
 
 pub mod buffered;
 pub(crate) mod chunk_signer;

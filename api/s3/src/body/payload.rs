@@ -3,8 +3,11 @@
 //! required checksums. At the end, it verifies the size, digests and signatures that the client
 //! declared.
 //!
-//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every
-//! signature, digest and checksum in the request matched, and the body ended where expected.
+//! Invariant: `finish` succeeds only if all of these hold:
+//!
+//! - Exactly the declared number of bytes arrived.
+//! - Every signature, digest and checksum in the request matched.
+//! - The body ended where expected.
 
 use super::chunk_signer::{ChunkVerifier, SeedSignature};
 use super::chunked::{AwsChunkedDecoder, DecodeStep, FramingError};
@@ -88,7 +91,7 @@ impl RawBody {
 
     /// Opens the body as a [`Source`]. `stored_kinds` are the checksum algorithms to compute and
     /// store in addition to the client's. Returns `None` if the body was already taken, or if its
-    /// chunks are signed but there is no seed signature.
+    /// chunks are signed but `seed_signature` is missing.
     pub fn open(
         &self,
         expected_digests: ExpectedDigests,
@@ -124,9 +127,10 @@ impl RawBody {
     }
 }
 
-/// The body of a browser form, starting at the first byte of its file.
+/// The rest of the body of a browser form upload (`multipart/form-data`), starting at the first
+/// byte of the uploaded file.
 pub struct FormFile {
-    /// The start of the file, which was read together with the preceding form fields and has
+    /// The start of the file, which was read together with the preceding form fields. It has
     /// already passed through `scanner`.
     pub initial_data: Bytes,
     /// Finds the end of the file.

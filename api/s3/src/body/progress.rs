@@ -1,5 +1,5 @@
-//! Tracks whether a request body was read to the end. Also lets a client that stalls mid-body be
-//! evicted when other clients are waiting for a connection.
+//! Tracks whether a request body was read to the end. Also lets the server disconnect (*evict*) a
+//! client that stalls mid-body, when other clients are waiting for a connection.
 
 use super::idle::StalledUploaders;
 use std::sync::Arc;

@@ -36,11 +36,11 @@ const ALLOWED_METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 /// unauthenticated request, since each header is compared with all of a bucket's rules.
 const PREFLIGHT_HEADERS_MAX: usize = 100;
 
-/// Maximum age of the cached CORS rules that a preflight uses. If no preflight has refreshed the
-/// gateway's cached configuration for this long, the next one does.
+/// How long preflights may use the cached CORS rules. After this long, the next preflight refreshes
+/// the gateway's cached configuration, which holds the rules.
 const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 
-/// Applies buckets' CORS rules.
+/// Handles CORS preflights, and adds CORS headers to the responses of other requests.
 pub struct CorsHandler {
     backend: Arc<dyn Backend>,
     config_refresher: ConfigRefresher,
@@ -141,8 +141,9 @@ impl CorsHandler {
     /// Captures the request fields that `add_headers` needs. Returns `None` if the request names no
     /// bucket.
     ///
-    /// As a fast path, also returns `None` if the request has no `Origin` and no bucket in the
-    /// cluster has settings. CORS rules are part of a bucket's settings.
+    /// As a fast path, also returns `None` if the request has no `Origin` and no bucket can have
+    /// CORS rules. The rules are stored in a bucket's settings, so this is the case when no bucket
+    /// has settings.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;
@@ -159,8 +160,8 @@ impl CorsHandler {
         })
     }
 
-    /// Adds CORS headers to a response, including an error response, if a bucket rule matches the
-    /// origin.
+    /// Adds CORS headers to a response if one of the bucket's rules matches the request's origin
+    /// and method. Error responses get the headers too.
     pub fn add_headers(&self, request: &CorsRequest, response_headers: &mut HeaderMap) {
         let Some(rules) = self.rules_for_bucket(&request.bucket) else {
             return;

@@ -1,5 +1,5 @@
-//! A bucket's CORS configuration. It is validated when it is set, and parsed once per version of
-//! the bucket's settings.
+//! Validates, parses and matches a bucket's CORS rules. The rules are stored as an XML document in
+//! the bucket's settings. The parsed form is cached until the settings change.
 
 use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
@@ -13,14 +13,13 @@ use s3s::xml::{Deserialize as _, Deserializer};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 
-/// Name of the CORS document in a bucket's settings.
+/// Key of the CORS XML in `BucketSettings::documents`.
 pub const CORS_DOCUMENT: &str = "cors";
 
 const RULES_MAX: usize = 100;
 const RULE_ID_CHARS_MAX: usize = 255;
 const WILDCARD: &str = "*";
 
-/// The rules of a bucket.
 #[derive(Debug, Default)]
 pub struct CorsRules(Vec<ParsedRule>);
 

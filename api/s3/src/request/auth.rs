@@ -18,8 +18,10 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
 use tenfour_types::{BucketName, ObjectKey, VersionRef};
 
-/// Authorizes a request as far as possible before its body is read, and rejects unsupported
-/// features. Stores the [`Requester`] and the [`AccessRequest`] in the request's extensions.
+/// Authorizes a request before its body is read, and rejects unsupported features. If authorization
+/// depends on the body, the operation's handler completes it later.
+///
+/// Stores the [`Requester`] and the [`AccessRequest`] in the request's extensions.
 pub struct AccessCheck {
     backend: Arc<dyn Backend>,
     config_refresher: ConfigRefresher,
@@ -57,9 +59,9 @@ impl AccessCheck {
             .await
         {
             Ok(access_request) => Ok(access_request),
-            // For a signed request, `authorize` itself refreshes the configuration after a denial.
-            // Anonymous clients can cause any number of denials, so refresh for them here, through
-            // the rate-limited refresher.
+            // `authorize` refreshes the configuration after a denial only for signed requests.
+            // Anonymous clients can cause any number of denials, so their refreshes go through the
+            // rate-limited `config_refresher` instead.
             Err(_) => {
                 self.config_refresher.refresh().await?;
                 self.authorize(access_request, requested_operation).await
@@ -93,8 +95,9 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
         self.key_usage.record_use(&requester, "s3");
-        // Authorize with all the headers that the client sent. The request that the S3 library
-        // (s3s) sees was normalized, and lacks some headers that are still stored with the object.
+        // Authorize with the headers that the client sent. `context` holds the request as
+        // normalized for the S3 library (`s3s`), which lacks some headers that will be stored with
+        // the object.
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation_name = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
@@ -173,8 +176,9 @@ impl S3Access for AccessCheck {
 
 /// Returns the requester, and stores it in the request's extensions.
 ///
-/// The requester normally comes from the signature that s3s verified. Some requests are verified
-/// first, and then rewritten without their signature. Their requester is already in the extensions.
+/// The requester normally comes from the signature that s3s verified. But some requests reach s3s
+/// without their signature, because they were verified earlier and then rewritten. For those, the
+/// requester is already in the extensions.
 fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signed_requester = context.credentials().map(|credentials| {
         Requester::new(&credentials.access_key, credentials.secret_key.expose())
@@ -190,7 +194,6 @@ fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
     requester
 }
 
-/// Validates a bucket name.
 pub fn parse_bucket_name(name: &str) -> Result<BucketName, errors::Rejection> {
     BucketName::new(name)
         .map_err(|error| errors::rejection(S3ErrorCode::InvalidBucketName, error.to_string()))

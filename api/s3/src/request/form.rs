@@ -1,8 +1,8 @@
 //! Receives a browser form (`multipart/form-data`) up to the start of its file. The file is then
 //! streamed like the body of a PUT.
 //!
-//! The S3 library (s3s) would buffer the whole file in memory. It is therefore given a
-//! [`placeholder_request`], and the real form is passed in that request's extensions.
+//! The S3 library (s3s) would buffer the whole file in memory. So s3s gets a dummy form instead
+//! ([`placeholder_request`]), and the real form travels in that request's extensions.
 
 use crate::body::form_file::FormFileScanner;
 use crate::body::payload::FormFile;
@@ -24,18 +24,19 @@ use tenfour_rdma::UnauthenticatedPeer;
 
 /// Maximum size of the part of a form that precedes the file content.
 pub const FIELDS_BYTES_MAX: usize = 256 << 10;
-/// Number of bytes to read before the first attempt to parse the form. A smaller form is received
-/// whole, so its file's exact size is known. That allows the file to be packed into a stripe with
-/// other small objects.
+/// Number of bytes to read before the first attempt to parse the form. A form below this size is
+/// read whole, which reveals its file's exact size. The file can then share an erasure-coded stripe
+/// with other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
-/// Maximum length of the boundary, including its two leading hyphens. RFC 2046 allows only 72
-/// bytes.
+/// Maximum length of the multipart boundary, including its two leading hyphens. This is more
+/// lenient than RFC 2046, which allows 72 bytes.
 const BOUNDARY_BYTES_MAX: usize = 256;
 /// The variable in field values that is replaced with the uploaded file's name.
 const FILE_NAME_PLACEHOLDER: &str = "${filename}";
 
-/// The fields before the file, by lower-case name. If a field is repeated, the last value wins.
+/// The form fields that precede the file, keyed by lower-case name. If a field is repeated, the
+/// last value wins.
 pub type FormFields = BTreeMap<String, String>;
 
 /// A form whose fields have been parsed, but whose file has not been read yet.
@@ -46,7 +47,7 @@ pub struct FormUpload {
     pub file: FormFile,
 }
 
-/// An authenticated [`FormUpload`] in the extensions of a request.
+/// Carries an authenticated [`FormUpload`] through s3s, in the request's extensions.
 #[derive(Clone)]
 pub struct PendingFormUpload(Arc<Mutex<Option<FormUpload>>>);
 
@@ -57,7 +58,7 @@ impl PendingFormUpload {
     }
 }
 
-/// The error for a body that is not a form.
+/// Returns the error for a body that cannot be parsed as a form.
 pub fn malformed_form_error() -> Rejection {
     let message = "The body of your POST request is not well-formed multipart/form-data with a field named \
          'file'.";
@@ -133,7 +134,8 @@ pub struct ParsedForm<'a> {
     pub boundary: &'a [u8],
     /// Form fields, with `${filename}` substituted.
     pub fields: FormFields,
-    /// The remaining input, starting at the first byte of the file.
+    /// The rest of the input, starting at the first byte of the file. It may also contain the
+    /// closing boundary.
     pub file: &'a [u8],
 }
 
@@ -245,8 +247,8 @@ impl<'a> DispositionParameters<'a> {
 /// the text after the closing quote.
 ///
 /// A backslash escapes only a quote or another backslash, which is how Go clients use it. Any other
-/// backslash is literal, because old browsers send `C:\a\b` unescaped. Current browsers send a
-/// quote as `%22`.
+/// backslash is literal, because old browsers send `C:\a\b` unescaped. Current browsers use no
+/// backslash escapes, and send a quote as `%22`.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {
@@ -282,7 +284,7 @@ mod tests {
     #[test]
     fn all_client_filename_styles_are_parsed() {
         for (file_disposition, expected) in [
-            // .NET, Go, and current and old browsers.
+            // The styles sent by .NET, Go, current browsers and old browsers.
             (
                 "name=file; filename=x.png; filename*=utf-8''x.png",
                 "a/x.png",

@@ -1,4 +1,5 @@
-//! Parses and evaluates the POST policy of a browser form. Parsing is as lenient as in S3.
+//! Parses and evaluates the POST policy of a browser form upload. Like S3, the parser accepts some
+//! policies that are not strict JSON.
 
 use super::form::FormFields;
 use super::normalize::dates;
@@ -31,8 +32,8 @@ enum PolicyCondition {
     ContentLengthRange(u64, u64),
 }
 
-/// Checks the fields of a form that is posted to `bucket` against the form's policy, if there is
-/// one. Returns the allowed range of file sizes in bytes.
+/// Checks a form's fields against its POST policy, if it has one. `bucket` is the bucket that the
+/// form was posted to. Returns the allowed range of file sizes in bytes.
 pub fn enforce_policy(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min_bytes, mut max_bytes) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else {

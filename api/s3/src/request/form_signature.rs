@@ -1,5 +1,5 @@
-//! Authenticates browser forms. A form is either anonymous, or carries a POST policy that is signed
-//! with SigV4 or SigV2.
+//! Authenticates browser form uploads (S3 POST Object). A form is either anonymous, or carries a
+//! POST policy that is signed with SigV4 or SigV2.
 
 use super::auth::conditions::form_signature_conditions;
 use super::form::FormFields;
@@ -15,7 +15,7 @@ use tenfour_ops::requester::Requester;
 use tenfour_types::sigv4::{ALGORITHM, SigningKey};
 use time::{Duration, OffsetDateTime};
 
-/// Maximum age of a SigV4 form, regardless of its policy's expiration. Matches the S3 limit.
+/// Maximum age of a form's SigV4 signature, even if its policy expires later. Matches the S3 limit.
 const FORM_AGE_MAX: Duration = Duration::days(7);
 
 /// Verifies a form's signature in constant time, and returns the signer. Returns the anonymous
@@ -86,7 +86,8 @@ pub fn required_field<'a>(fields: &'a FormFields, name: &str) -> Result<&'a str,
         })
 }
 
-/// Returns the access key and credential scope of a SigV4 form.
+/// Checks the algorithm, region and date of a SigV4 form. Returns its access key and the four
+/// components of its credential scope.
 fn parse_credential<'a>(
     fields: &'a FormFields,
     rules: &RequestRules,

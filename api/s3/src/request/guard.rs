@@ -1,15 +1,17 @@
 //! Validates a request before the S3 library (s3s) sees it, and determines how its body is framed.
 //!
-//! The pinned version of s3s verifies signatures, but does not reject unsigned headers, accepts
-//! SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore enforces three
-//! rules:
+//! The pinned version of s3s verifies signatures, but it has three gaps. It accepts unsigned
+//! headers, accepts SigV2 on any request, and buffers each aws-chunked chunk whole. This module
+//! therefore enforces three rules:
 //!
 //! - Every `x-amz-*` header is signed.
 //! - A request has at most one signature, and that signature is of an allowed kind.
 //! - The body's length is known and bounded.
 //!
-//! Unsigned requests may only read, upload whole objects and delete objects. Authorization happens
-//! later, but the values for policy conditions are captured here, as the client sent them.
+//! Unsigned requests may only read, upload whole objects and delete objects.
+//!
+//! Authorization happens later. This module only captures the request values that policy conditions
+//! test.
 
 use super::auth;
 use super::auth::conditions::HttpConditionSource;
@@ -32,7 +34,7 @@ use tenfour_types::rdma_token::headers::CONTROL_PATH_PREFIXES;
 /// few hundred bytes even for an empty element. The longest valid CompleteMultipartUpload body has
 /// 160,000 tags.
 pub const XML_TAGS_MAX: usize = 200_000;
-/// Maximum size of a browser form: its file, and fields before and after it.
+/// Maximum size of a browser form upload, including the fields before and after its file.
 const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
 /// Headers that must not be repeated, because different parsers could pick different values.
 const SINGLE_VALUE_HEADERS: [&str; 16] = [
@@ -76,8 +78,9 @@ pub struct AdmittedRequest {
     pub payload: Option<PayloadInfo>,
 }
 
-/// Validates a request. Also copies into `parts.headers` any headers that the client sent as query
-/// parameters.
+/// Validates a request, and updates `parts` in two ways. Headers that the client sent as query
+/// parameters are copied into `parts.headers`. The values for policy conditions are saved in the
+/// request's `RequestContext`.
 pub fn admit_request(
     parts: &mut Parts,
     rules: &RequestRules,
@@ -94,7 +97,8 @@ pub fn admit_request(
     hoisted::merge_query_headers(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(request_context) = parts.extensions.get::<RequestContext>() {
-        // Policies must see the same values as the operation.
+        // Evaluate policy conditions on the canonical headers, because the operation will read
+        // those too.
         let canonicalized_parts = normalize::canonicalize_headers(&parts.headers).map(|headers| {
             let mut canonical_parts = parts.clone();
             canonical_parts.headers = headers;
@@ -146,8 +150,8 @@ pub fn admit_request(
     })
 }
 
-/// Rejects requests for the AWS S3 Control API. Clients such as Terraform try that API for bucket
-/// tags, and fall back to the S3 API on `MethodNotAllowed`.
+/// Rejects requests for the AWS S3 Control API. Clients such as Terraform first request bucket tags
+/// through that API. They fall back to the S3 API if they get `MethodNotAllowed`.
 fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id")
     {
@@ -158,8 +162,8 @@ fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Whether the request may be unsigned: a read without a body, a PUT of a whole object,
-/// DeleteObject or DeleteObjects.
+/// Whether this kind of request is allowed without a signature. The allowed kinds are GET and HEAD
+/// without a body, PutObject, DeleteObject and DeleteObjects.
 fn may_be_anonymous(
     parts: &Parts,
     query: &Query,
@@ -266,8 +270,8 @@ fn parse_payload_info(
     let (framing, sha256) = parse_framing_and_sha256(headers)?;
     let allows_chunked_encoding = match signature {
         SignatureKind::HeaderV4(_) => true,
-        // Unsigned chunks would let a client bypass the payload signature. An anonymous request has
-        // no signature to bypass, so it may use them.
+        // An anonymous request may use unsigned chunks, because it has no payload signature that
+        // they could bypass.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };

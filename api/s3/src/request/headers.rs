@@ -24,8 +24,8 @@ pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
     Ok(headers_to_store)
 }
 
-/// Returns a header's values, joined as they would be stored, for use in authorization. Invalid
-/// UTF-8 is converted lossily, so that the header still counts as present.
+/// Returns a header's values for use in authorization, joined as they would be stored with the
+/// object. Invalid UTF-8 is converted lossily, so that the header still counts as present.
 pub fn joined_header_values(headers: &HeaderMap, name: &str) -> Option<String> {
     let mut values = headers
         .get_all(name)

@@ -1,8 +1,9 @@
 //! Handles headers sent as query parameters. SDKs move ("hoist") headers into the query when they
 //! presign a URL, and S3 accepts both forms.
 //!
-//! These parameters are copied into the headers before anything else reads the request. SigV4 signs
-//! them as part of the query; SigV2 signs them as headers.
+//! These parameters are copied into the headers before anything else reads the request. The
+//! signature still covers them: SigV4 signs them as part of the query, and SigV2 signs them as
+//! headers.
 
 use super::headers::joined_header_values;
 use super::signature::SignatureKind;
@@ -13,8 +14,8 @@ use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
 use tenfour_ops::headers::is_stored;
 
-/// `x-amz-*` query parameters that describe the signature, the body framing or the client.
-/// `merge_amz_parameters` does not copy them to headers. The names are listed without their prefix.
+/// `x-amz-*` query parameters that are not treated as hoisted headers, listed without their prefix.
+/// They describe the signature, the body framing or the client.
 const NON_HEADER_PARAMETERS: [&str; 12] = [
     "algorithm",
     "content-sha256",
@@ -40,8 +41,8 @@ pub fn merge_query_headers(
 ) -> Result<(), Rejection> {
     match signature {
         SignatureKind::Form => Ok(()),
-        // If a header and a query parameter conflict, keep the header: SigV2 then verifies the
-        // signature against the header's value.
+        // If a header and a query parameter conflict, keep the header. This is safe, because the
+        // SigV2 signature is then verified against the header's value.
         SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => {
             copy_missing_headers(headers, query, has_amz_prefix)
         }
@@ -90,8 +91,8 @@ fn is_hoisted_amz_header(name: &str) -> bool {
         // capitalize the names, and S3 then ignores the parameters.
         "expected-bucket-owner" | "source-expected-bucket-owner" => name == lowercase_name,
         "checksum-algorithm" | "checksum-mode" | "checksum-type" => true,
-        // Ignore checksum values: the JavaScript SDK puts the checksum of an empty body into
-        // presigned URLs.
+        // Ignore checksum values. The JavaScript SDK puts the checksum of an empty body into
+        // presigned URLs, which would not match the uploaded data.
         suffix => !suffix.starts_with("checksum-") && !NON_HEADER_PARAMETERS.contains(&suffix),
     }
 }

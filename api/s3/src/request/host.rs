@@ -1,12 +1,13 @@
 //! Virtual-hosted-style addressing: determines which bucket a request's `Host` names.
 //!
 //! A client names its bucket either in the path or as a host prefix, as in `photos.s3.example.com`.
-//! The prefix is honoured only under the configured domain. Requests to other hosts are parsed as
-//! path-style. That would misinterpret a virtual-hosted request: ListObjects would become
-//! ListBuckets, and DeleteObject would become DeleteBucket.
+//! The prefix is honoured only if the rest of the host is the gateway's configured `domain`.
+//! Requests to other hosts are parsed as path-style.
 //!
-//! The gateway therefore rejects a request whose host is outside the domain and starts with a
-//! bucket's name. Such a request is called *misaddressed* (see [`MisaddressedRequestHandler`]).
+//! Parsing a virtual-hosted request as path-style is dangerous: ListObjects would become
+//! ListBuckets, and DeleteObject would become DeleteBucket. The gateway therefore rejects a request
+//! whose host is outside the domain and starts with a bucket's name. Such a request is called
+//! *misaddressed* (see [`MisaddressedRequestHandler`]).
 
 use super::signature::RequestRules;
 use crate::errors::{self, Rejection, to_s3_error};
@@ -103,8 +104,8 @@ pub fn addresses_object(parts: &Parts, rules: &RequestRules) -> bool {
     path.split_once('/').is_some_and(|(_, key)| !key.is_empty())
 }
 
-/// Returns the request's bucket, from its host or path, and the rest of the path, still
-/// percent-encoded.
+/// Returns the request's bucket and the object key's part of the path. The bucket comes from the
+/// host or the path. The key is still percent-encoded.
 pub fn bucket_and_path<'a>(
     headers: &HeaderMap,
     uri: &'a Uri,
@@ -137,10 +138,12 @@ fn may_have_bucket_prefix(host: &str) -> bool {
     host_name(host).is_some_and(|host| host.contains('.'))
 }
 
-/// Rejects a request that parses as ListBuckets, but was meant as an object listing. This happens,
-/// for example, when the host is outside the domain and starts with the name of a nonexistent
-/// bucket. A sync client would mistake the ListBuckets response for an empty bucket, and delete its
-/// own copies of the objects.
+/// Rejects a request that parses as ListBuckets, but was meant as an object listing. A sync client
+/// would mistake the ListBuckets response for an empty bucket, and delete its own copies of the
+/// objects.
+///
+/// This happens, for example, if a virtual-hosted request names a nonexistent bucket under the
+/// wrong domain. The request is then not detected as misaddressed.
 pub fn reject_misparsed_list_objects(
     operation_name: &str,
     headers: &HeaderMap,
@@ -161,8 +164,8 @@ pub fn reject_misparsed_list_objects(
     Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
 
-/// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the
-/// host is within the domain. With such a bucket, all later requests to that host would be rejected
+/// Checks that creating `bucket` would not make the request's own host unusable. If the host is
+/// outside the domain and starts with the bucket's name, all later requests to it would be rejected
 /// as misaddressed ([`MisaddressedRequestHandler`]).
 pub fn check_bucket_name_against_host(
     bucket: &BucketName,
@@ -197,8 +200,9 @@ struct BucketPrefixedHost {
 }
 
 impl BucketPrefixedHost {
-    /// Finds an existing bucket whose name prefixes `host`, if the host is outside the domain.
-    /// Bucket names may contain dots.
+    /// Splits `host` after the name of an existing bucket. Returns `None` if the host starts with
+    /// no such name, or is within `domain`. Every dot is tried, because bucket names may contain
+    /// dots.
     fn find_existing_bucket(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
         if domain.is_some_and(|domain| is_within_domain(domain, host)) {
             return None;
@@ -281,9 +285,11 @@ impl MisaddressedRequestHandler {
         if is_in_domain || !may_have_bucket_prefix(host) {
             return Ok(None);
         }
-        // The cached bucket list may be stale, so refresh it in two cases. First, before rejecting
-        // a request: the bucket in the host may have been deleted. Second, if the request would
-        // list, create or delete buckets when parsed as path-style: the host may name a new bucket.
+        // The cached bucket list may be stale, so refresh it in two cases:
+        //
+        // - The request looks misaddressed. The bucket in its host may have been deleted.
+        // - Parsed as path-style, the request would list, create or delete buckets. Its host may
+        //   name a bucket that was just created.
         if self.host_resolver.resolve(host).is_none() && !lists_creates_or_deletes_buckets(parts) {
             return Ok(None);
         }
@@ -301,9 +307,11 @@ impl MisaddressedRequestHandler {
 
 /// Returns whether the request, read as path-style, deletes `bucket`.
 ///
-/// Such a request is let through. A bucket's name can cause all requests to a host to be rejected,
-/// and an operator must be able to delete that bucket. If the client meant to delete an object of
-/// that name instead, no data is lost: DeleteBucket fails unless the bucket is empty.
+/// Such a request is never treated as misaddressed. If a bucket's name makes all requests to a host
+/// look misaddressed, an operator must still be able to delete that bucket.
+///
+/// The client may instead have meant to delete an object that has the bucket's name. No data is
+/// lost in that case, because DeleteBucket fails unless the bucket is empty.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
@@ -350,9 +358,10 @@ impl S3Route for MisaddressedHostResolver {
         true
     }
 
-    /// Lets any signed request through to `call`, which rejects it. s3s has no credentials for a
-    /// browser form, because the gateway verifies forms itself. A form's requester is in the
-    /// extensions instead.
+    /// Lets any signed request through to `call`, which rejects it.
+    ///
+    /// The gateway verifies browser forms itself, so s3s has no credentials for them. A form's
+    /// signer is found in the request's extensions instead.
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
         let has_signed_form = request
             .extensions

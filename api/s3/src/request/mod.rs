@@ -1,6 +1,10 @@
-//! Request processing before the operation runs: validation (`guard`), signature checks
-//! ([`signature`]), identity and bucket resolution ([`credentials`], [`session`], `auth`,
-//! [`host`]), and rewriting for the S3 library (`normalize`, `form`).
+//! Processes a request before its operation runs:
+//!
+//! - `guard` validates the request.
+//! - [`signature`] checks how it is signed.
+//! - [`credentials`] and [`session`] identify the requester, and `auth` authorizes the request.
+//! - [`host`] determines the bucket.
+//! - `normalize` and `form` rewrite the request for the S3 library (`s3s`).
 
 pub(crate) mod auth;
 pub mod credentials;

@@ -1,8 +1,9 @@
-//! Verifies the session token of temporary credentials.
+//! Verifies the session token of temporary (STS) credentials.
 //!
-//! The decoded session is stored in the request's extensions. The request's signature is verified
-//! later, and [`Requester::with_session`](tenfour_ops::requester::Requester::with_session) then
-//! accepts the session only if it belongs to the access key that signed the request.
+//! The decoded session is stored in the request's extensions. At this point the request's signature
+//! has not been verified yet. Once it has,
+//! [`Requester::with_session`](tenfour_ops::requester::Requester::with_session) accepts the session
+//! only if it belongs to the access key that signed the request.
 
 use super::signature::claimed_access_key;
 use crate::errors::{self, Rejection};
@@ -32,7 +33,8 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
         .get(&TOKEN_HEADER)
         .map(|value| value.to_str().unwrap_or_default().to_owned());
     // A SigV2 presigned URL carries the token as a query parameter, but signs it as a header. The
-    // S3 library (s3s) looks for it among the headers, so it is copied there below.
+    // token is copied into the headers below, so that the S3 library (s3s) can verify the
+    // signature.
     let sigv2_query_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
     let candidate_tokens = [
         header_token,
@@ -89,8 +91,8 @@ fn token_rejection(error: TokenError) -> Rejection {
         TokenError::Expired => {
             errors::custom_rejection("ExpiredToken", 400, "The provided token has expired.")
         }
-        // The token was issued under a configuration that this gateway has not received yet. That
-        // usually takes only milliseconds, so ask the client to retry.
+        // The token was issued under a newer cluster configuration than this gateway has cached.
+        // The gateway usually catches up within milliseconds, so ask the client to retry.
         TokenError::NewerThanConfig => {
             let message = "The provided token is newer than this gateway's copy of the configuration. \
                  Please try again.";

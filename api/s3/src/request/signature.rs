@@ -1,8 +1,7 @@
-//! Checks how a request is signed. A request may have at most one signature, which must be of an
-//! allowed kind and must cover every header that affects the request.
+//! Checks how a request is signed. A request may have at most one signature. That signature must be
+//! of an allowed kind, and must cover every header that affects the request.
 //!
-//! The S3 library (s3s) does the cryptographic verification. This module rejects the unacceptable
-//! requests that s3s would let through.
+//! The S3 library (s3s) does the cryptographic verification, but does not enforce these rules.
 
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
@@ -25,9 +24,8 @@ const BASIC_DATE_FORMAT: &[BorrowedFormatItem<'_>] =
 /// The header in which SDKs send the request date.
 const AMZ_DATE_HEADER: &str = "x-amz-date";
 
-/// Header that carries the RDMA descriptor for one client: the Dell backend of NVIDIA's NIXL
-/// transfer library. The header affects the request as an `x-amz-*` header would, so it must be
-/// signed.
+/// Header in which the Dell backend of NVIDIA's NIXL transfer library sends its RDMA descriptor.
+/// The header affects the request, so it must be signed like an `x-amz-*` header.
 pub const RDMA_INFO_HEADER: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
@@ -44,8 +42,8 @@ const PRESIGNED_V2_PARAMETERS: [&str; 2] = ["Signature", "AWSAccessKeyId"];
 pub enum SigV2 {
     /// SigV2 is rejected.
     Off,
-    /// Accepted in presigned URLs and POST forms, because boto3 presigns with SigV2 by default for
-    /// non-AWS endpoints.
+    /// SigV2 is accepted in presigned URLs and POST forms. This is the default, because boto3
+    /// presigns with SigV2 for non-AWS endpoints.
     #[default]
     Presigned,
     /// Also accepted in the `Authorization` header.
@@ -204,8 +202,8 @@ pub fn classify_and_check_signature(
     }
 }
 
-/// Checks whether a SigV2 request is acceptable. `required_setting` is the value of the `sigv2`
-/// option that would enable this kind of signature. It appears in the error message.
+/// Checks whether a SigV2 request is acceptable. `required_setting` is used only in the error
+/// message, which tells the operator what to set the `sigv2` option to.
 fn check_sigv2(
     parts: &Parts,
     query: &Query,
@@ -237,7 +235,7 @@ fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
     parts.method == Method::GET && (query.has("location") || is_list_buckets())
 }
 
-/// Rejects an `X-Amz-Expires` that is out of range. Whether the URL has expired is left to s3s.
+/// Rejects an `X-Amz-Expires` that is out of range. s3s checks later whether the URL has expired.
 fn check_expires_range(query: &Query) -> Result<(), Rejection> {
     let invalid_parameter_error = |message: &'static str| {
         errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, message)
@@ -286,7 +284,8 @@ fn check_presigned_v4(
     Ok(SignatureKind::PresignedV4)
 }
 
-/// Splits a credential into the access key, which may contain slashes, and the four-part scope.
+/// Splits a SigV4 credential into the access key and the scope
+/// (`date/region/service/aws4_request`). The access key may itself contain slashes.
 fn split_credential(credential: &str) -> Option<(&str, &str)> {
     let slash_index = credential.rmatch_indices('/').nth(3)?.0;
     let (access_key, scope) = credential.split_at(slash_index);
@@ -294,8 +293,8 @@ fn split_credential(credential: &str) -> Option<(&str, &str)> {
     (!access_key.is_empty() && scope.ends_with("/aws4_request")).then_some((access_key, scope))
 }
 
-/// Rejects repeated query parameters. SigV2 signs only one value per parameter, and the operation
-/// might read a different, unsigned value.
+/// Rejects a SigV2 request with a repeated query parameter. SigV2 signs only one value per
+/// parameter, and the operation might read a different, unsigned value.
 fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
         let message =
@@ -327,8 +326,8 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
     Ok(())
 }
 
-/// Copies `Date` to `x-amz-date` if a SigV4 request lacks the latter, because s3s reads only
-/// `x-amz-date`. This is safe because SigV4 signs the date, whichever header carries it.
+/// Copies `Date` to `x-amz-date` if a SigV4 request has no `x-amz-date`, because s3s ignores
+/// `Date`. This is safe, because SigV4 signs the date whichever header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::HeaderV4(_)) || headers.contains_key(AMZ_DATE_HEADER) {
         return;
@@ -336,7 +335,7 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     let date = headers
         .get(header::DATE)
         .and_then(|value| dates::parse(value.to_str().ok()?));
-    // A date at the end of the supported range may overflow when converted to UTC.
+    // Converting to UTC can overflow for a date late in the year 9999.
     let amz_date = date.and_then(|date| {
         date.checked_to_offset(UtcOffset::UTC)?
             .format(BASIC_DATE_FORMAT)
@@ -405,8 +404,8 @@ fn check_credential_scope(
 /// Checks that `host`, `x-rdma-info` and every `x-amz-*` header are signed. For a form,
 /// `signed_headers` is empty, and `host` need not be signed.
 ///
-/// `x-amz-content-sha256` is exempt. Either the signature already covers its value as the payload
-/// hash, or the header can only make the check of the body stricter.
+/// `x-amz-content-sha256` is exempt. If the signature includes a payload hash, it already covers
+/// this header's value. If not, the header can only add a check of the body.
 fn check_required_headers_signed(
     headers: &HeaderMap,
     signed_headers: &[String],
@@ -459,8 +458,8 @@ fn parse_authorization(authorization_header: &str) -> Option<AuthorizationV4> {
     })
 }
 
-/// Returns whether the request is a browser POST form. Rejects requests that s3s might treat as a
-/// form but the gateway would not.
+/// Returns whether the request is a browser POST form. Fails if s3s and the gateway might disagree
+/// about that.
 fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     let content_type = parts.headers.get(header::CONTENT_TYPE);
     // Parse as s3s does: a media type parameter may contain non-ASCII characters.
@@ -768,7 +767,8 @@ mod tests {
             );
             assert_eq!(code, "InvalidRequest", "{content_type}");
         }
-        // In CreateMultipartUpload, `Content-Type` describes the future object.
+        // In CreateMultipartUpload, `Content-Type` is the type of the object to be created, so a
+        // multipart type need not mean a form.
         let admit_create_upload = |content_type: &str| {
             admit_request(
                 &mut post_request(

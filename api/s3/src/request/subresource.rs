@@ -2,7 +2,7 @@
 //!
 //! Like S3, the gateway ignores unknown parameters. But the S3 library (s3s) also ignores
 //! subresources that it does not know, and routes such a request to the object or bucket itself.
-//! For example, a request to delete an annotation would delete the object.
+//! For example, a DELETE with the unknown subresource `?annotation` would delete the whole object.
 
 use crate::errors;
 use crate::query::Query;
@@ -54,12 +54,14 @@ const SUBRESOURCES: [&str; 42] = [
     "versions",
     "website",
 ];
-/// Parameters that, if ignored, would cause an object to be overwritten or deleted: short forms of
-/// `tagging`, and other vendors' append and symlink operations.
+/// Parameters that are not S3 subresources, but must not be ignored: the request would then
+/// overwrite or delete the object. They are short forms of `tagging`, and other vendors' append and
+/// symlink operations.
 const DANGEROUS_PARAMETERS: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
-/// Rejects a request whose query names a subresource, or seems to misspell one, if s3s routed it to
-/// a plain object or bucket operation. `operation_name` is the name of the operation that s3s chose.
+/// Rejects a request that s3s routed to a plain object or bucket operation although its query names
+/// a subresource. For writes, a likely misspelling of a subresource is rejected too.
+/// `operation_name` is the operation that s3s chose.
 pub fn reject_unknown_subresource(
     operation_name: &str,
     query: Option<&str>,
@@ -104,8 +106,9 @@ pub fn reject_unknown_subresource(
     }
 }
 
-/// Whether `name` is an `x-rdma-*` parameter. These are rejected because an RDMA descriptor in the
-/// query would be silently ignored: only `x-amz-*` query parameters are treated as headers.
+/// Whether `name` is an `x-rdma-*` parameter. Only `x-amz-*` query parameters are treated as
+/// headers, so an RDMA descriptor in this parameter would be silently ignored if it were not
+/// rejected.
 fn is_rdma_parameter(name: &str) -> bool {
     name.get(..7)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))

@@ -12,8 +12,9 @@ use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
 };
 
-/// An unsupported feature: the header or element name, the value that turns the feature off (if
-/// any), and a description for the error message. Every other value is rejected.
+/// An unsupported feature, as (header or element name, off value, description for the error
+/// message). The off value, if there is one, means that the feature is not requested. Any other
+/// value is rejected.
 type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD_FEATURE: &str = "An Object Lock event hold";
@@ -44,8 +45,9 @@ const UNSUPPORTED_ELEMENTS: [UnsupportedFeature; 3] = [
     ("EventHoldDuration", None, EVENT_HOLD_FEATURE),
 ];
 
-/// Prefixes of the headers that protect data (locks, encryption, preconditions), each paired with
-/// the implemented headers that have that prefix. Any other header with such a prefix is rejected.
+/// Prefixes of the headers for Object Lock, encryption and preconditions. Each prefix is paired
+/// with the headers under it that are implemented. Any other header with such a prefix is rejected,
+/// because ignoring it could leave data unprotected.
 const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     (
         "x-amz-object-lock-",
@@ -72,7 +74,8 @@ const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// Checks a name and value against `features`. Returns `None` if the table does not list `name`.
+/// Rejects `value` if it requests the unsupported feature `name`. Returns `None` if `features` does
+/// not list `name`.
 fn check_feature(
     features: &[UnsupportedFeature],
     name: &str,

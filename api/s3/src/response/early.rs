@@ -1,6 +1,6 @@
-//! Early responses for slow server-side copies. Like S3, the gateway sends status 200, and then
-//! sends spaces until the result or error is known. Otherwise the client would time out and
-//! disconnect, which would cancel the copy.
+//! Early responses for slow server-side copies. Like S3, the gateway sends status 200 before the
+//! copy has finished. It then sends spaces until the result or error is known. Without this, the
+//! client would time out and disconnect, which would cancel the copy.
 
 use super::xml::{EarlyResponse, XML_DECLARATION};
 use bytes::Bytes;
@@ -15,9 +15,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// A copy that finishes within this time gets its real status code. The delay is shorter than
-/// client timeouts. It is longer than the time that a copy may wait in a queue, so an overloaded
-/// gateway still reports its real status.
+/// How long to wait for a copy before sending status 200 early. This is shorter than client
+/// timeouts. It is longer than a copy may wait in a queue, so an overloaded gateway can still
+/// respond with an error status.
 pub const EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(20);
 /// Interval between keep-alive spaces.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);

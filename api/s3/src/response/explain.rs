@@ -35,8 +35,8 @@ pub struct RequestErrorContext<'a> {
 }
 
 impl<'a> RequestErrorContext<'a> {
-    /// Captures the request without parsing it, since most requests succeed and never need these
-    /// details.
+    /// Saves the request's URI and host without parsing them. Most requests succeed, and so never
+    /// need these details.
     pub fn new(parts: &Parts, request_id: &'a str, virtual_host_domain: Option<&'a str>) -> Self {
         let (uri, host) = (parts.uri.clone(), parts.headers.get(HOST).cloned());
         Self {
@@ -101,9 +101,9 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorCont
         .find(|(error_code, _)| *error_code == code && !body_without_end_tag.contains("<Message>"));
     // Clients use `Region` to sign the request again for the right region.
     //
-    // The AWS Common Runtime (CRT) client needs `ActualObjectSize`. It starts every read with a
-    // range request. That request fails for an empty object, and the client then takes the size
-    // from the error.
+    // The AWS Common Runtime (CRT) client needs `ActualObjectSize`. That client starts every read
+    // with a range request, which fails for an empty object. The client then takes the size from
+    // the error.
     let object_size =
         response_header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [

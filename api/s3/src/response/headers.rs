@@ -1,4 +1,5 @@
-//! Response headers: object metadata, and the transports that carried the data.
+//! Builds the response headers that describe an object, and the header that reports which
+//! transports carried its data.
 
 use crate::body::expected::to_header_value;
 use hyper::HeaderMap;
@@ -16,14 +17,15 @@ use tenfour_types::{Attributes, Manifest, VersionId};
 /// Content type of an object that was stored without one.
 const DEFAULT_CONTENT_TYPE: &str = "binary/octet-stream";
 
-/// Response header that reports how a request's data travelled. The first part is the protocol
-/// between client and gateway: `http`, or `http+verbs` if the body used RDMA. `fabric` lists the
-/// transports that carried shards between the gateway and the storage nodes. Example: `http;
-/// fabric=shm,tcp`.
+/// Response header that reports how a request's data travelled, such as `http; fabric=shm,tcp`.
+///
+/// The first part is the protocol between client and gateway. It is `http`, or `http+verbs` if the
+/// body used RDMA. `fabric` lists the transports that carried shards between the gateway and the
+/// storage nodes.
 pub const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("x-tenfour-transport");
 
-/// Returns the transport header for an HTTP request. The map is empty if no shards were
-/// transferred.
+/// Returns a map with [`TRANSPORT_HEADER`] for a body sent over HTTP. The map is empty if no shards
+/// were transferred.
 pub fn transport_headers(transports: TransportSet) -> HeaderMap {
     let mut headers = HeaderMap::new();
     if let Some(value) = transport_value(transports) {
@@ -32,8 +34,8 @@ pub fn transport_headers(transports: TransportSet) -> HeaderMap {
     headers
 }
 
-/// Returns the value of [`TRANSPORT_HEADER`] for a body that bypassed HTTP, such as `http+verbs` or
-/// `http+verbs; fabric=shm`. `client_protocol` is the part before the semicolon.
+/// Returns the value of [`TRANSPORT_HEADER`] for a body that was not sent over HTTP.
+/// `client_protocol` is the first part of the value, such as `http+verbs`.
 pub fn transport_value_for_protocol(
     client_protocol: &'static str,
     transports: TransportSet,
@@ -43,7 +45,8 @@ pub fn transport_value_for_protocol(
     value.unwrap_or(HeaderValue::from_static(client_protocol))
 }
 
-/// Returns the value of [`TRANSPORT_HEADER`], or `None` if no shards were transferred.
+/// Returns the value of [`TRANSPORT_HEADER`] for a body sent over HTTP, or `None` if no shards were
+/// transferred.
 pub fn transport_value(transports: TransportSet) -> Option<HeaderValue> {
     let text = (!transports.is_empty()).then(|| format!("http; fabric={transports}"))?;
     HeaderValue::from_str(&text).ok()
@@ -54,7 +57,7 @@ pub fn transport_value(transports: TransportSet) -> Option<HeaderValue> {
 #[derive(Clone, Copy)]
 pub struct PartialContent;
 
-/// The inputs for the response headers of a GET or HEAD.
+/// The data from which the response headers of GetObject and HeadObject are built.
 pub struct ObjectHeaderInputs<'a> {
     pub manifest: &'a Manifest,
     pub attributes: &'a Attributes,

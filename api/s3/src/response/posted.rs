@@ -1,4 +1,5 @@
-//! Builds the response to a POST form upload, according to its `success_action_*` fields.
+//! Builds the response to a browser form upload (POST Object), according to the form's
+//! `success_action_*` fields.
 
 use super::xml::XML_DECLARATION;
 use crate::query::percent_encode;

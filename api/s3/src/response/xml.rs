@@ -1,12 +1,13 @@
 //! Post-processes response XML so that clients parse it correctly.
 //!
-//! The S3 library (s3s) escapes only markup characters such as `<` and `&`. It does not escape
-//! characters that XML 1.0 excludes, or that parsers alter (a carriage return becomes a line feed).
-//! Like S3, this module writes such characters as numeric character references.
+//! The S3 library (s3s) escapes only markup characters such as `<` and `&`. But object keys may
+//! also contain characters that XML 1.0 excludes, or that parsers alter. For example, parsers turn
+//! a carriage return into a line feed. Like S3, this module writes such characters as numeric
+//! character references.
 //!
 //! XML 1.1 parsers and lenient parsers accept the references. Strict parsers reject the document,
-//! which is better than reading a wrong key. With `encoding-type=url`, such characters do not
-//! occur.
+//! which is better than reading a wrong key. A client can avoid the problem by requesting
+//! `encoding-type=url`.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -27,8 +28,8 @@ fn needs_character_reference(character: char) -> bool {
         || character.is_control() && !"\t\n".contains(character)
 }
 
-/// Returns `name` for echoing in a response, or `None` if it has a character that XML 1.0 excludes.
-/// Such a character would make strict parsers reject the whole response.
+/// Returns a copy of `name` to echo in a response. Returns `None` if it has a character that XML
+/// 1.0 excludes, because strict parsers would then reject the whole response.
 pub fn echo_if_valid_xml(name: &str) -> Option<String> {
     name.chars().all(is_xml_char).then(|| name.to_owned())
 }
@@ -67,8 +68,11 @@ pub fn escape_unsafe_characters(xml: Bytes) -> Bytes {
     escaped_text.into()
 }
 
-/// Post-processes an XML response from s3s. Skips streamed bodies unless they are marked as
-/// [`EarlyResponse`], so a stored object is never changed even if its content type is XML.
+/// Escapes unsafe characters in an XML response from s3s, and applies the corrections that the
+/// response's extensions request.
+///
+/// A streamed body is left unchanged unless it is marked as [`EarlyResponse`]. A stored object is
+/// therefore never modified, even if its content type is XML.
 pub fn postprocess_xml(response: &mut HttpResponse) {
     if response
         .headers()
@@ -114,7 +118,8 @@ pub struct InsertedElement {
     pub xml: String,
 }
 
-/// Marks a response whose ETag must be unquoted, as in S3's `GetObjectAttributes`.
+/// Response extension that removes the quotes around the ETag in the XML body. S3 omits them in
+/// `GetObjectAttributes`.
 #[derive(Clone, Copy)]
 pub struct UnquotedETag;
 
@@ -127,9 +132,11 @@ fn unquote_etag(xml: Bytes) -> Bytes {
         .into()
 }
 
-/// Response extension with the correct order of a version listing: for each entry, whether it is a
-/// delete marker. s3s writes all markers first, whereas S3 interleaves markers and versions.
-/// Clients rely on S3's order to find the version at a given time.
+/// Response extension with the correct order of a version listing. It has one flag per entry, which
+/// is true for a delete marker.
+///
+/// s3s writes all delete markers before all versions, whereas S3 interleaves them. Clients rely on
+/// S3's order to find the version that was current at a given time.
 #[derive(Clone)]
 pub struct VersionOrder(pub Arc<[bool]>);
 
@@ -173,7 +180,8 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
     output.into()
 }
 
-/// Returns the byte ranges of all elements with this name, which must not be nested.
+/// Returns the byte ranges of all elements called `name`. Such elements must not be nested in each
+/// other.
 fn element_ranges(text: &str, name: &str) -> Vec<Range<usize>> {
     let (start_tag, end_tag) = (format!("<{name}>"), format!("</{name}>"));
     let ends = text
@@ -189,7 +197,8 @@ fn element_ranges(text: &str, name: &str) -> Vec<Range<usize>> {
 /// The XML declaration that s3s writes.
 pub const XML_DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>";
 
-/// Marks a response that starts with status 200 before the operation's outcome is known.
+/// Response extension for a response whose status 200 is sent before the operation's outcome is
+/// known. The result or error follows in the body.
 #[derive(Clone, Copy)]
 pub struct EarlyResponse;
 

@@ -1,9 +1,11 @@
 //! The S3 server's accept loop, connection handling and shutdown.
 //!
-//! Connections use HTTP/1.1 with keep-alive. A connection over the limit waits until an idle one is
-//! evicted ([`super::connection_limiter`]). Shutdown lets requests finish, for a bounded time. If a
-//! response was sent before the request body was read, the connection stays open briefly (lingers).
-//! Closing it at once would send a TCP reset, and the client could miss the response.
+//! Connections use HTTP/1.1 with keep-alive. At the connection limit, a new connection waits until
+//! an idle one is evicted ([`super::connection_limiter`]). At shutdown, requests in progress get a
+//! bounded time to finish.
+//!
+//! If a response was sent before the request body was read, the connection stays open briefly
+//! (lingers). Closing it at once would send a TCP reset, and the client could miss the response.
 
 use super::connection_limiter::{ConnectionLimiter, ConnectionPermit, ResponseBody};
 use super::handler::Handler;
@@ -44,11 +46,11 @@ const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// that is split into headers with three-letter names. A higher limit would be wasteful, because
 /// hyper reserves space for this many headers on every parse.
 const HEADERS_MAX: usize = 512;
-/// Once a new connection has waited this long for a permit from the connection limiter, the server
-/// signals a shortage of connections. During a shortage, clients that have stopped reading their
-/// responses are disconnected.
+/// The server signals a connection shortage once a new connection has waited this long at the
+/// connection limit. During a shortage, clients that have stopped reading their responses are
+/// disconnected.
 const SHORTAGE_THRESHOLD: Duration = Duration::from_secs(2);
-/// Used instead of `SHORTAGE_THRESHOLD` if the previous connection also had to wait too long. New
+/// Replaces `SHORTAGE_THRESHOLD` if the previous connection's wait also caused a shortage. New
 /// connections often come in bursts, and each would otherwise wait for the full threshold.
 const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 
@@ -111,14 +113,14 @@ impl Server {
         })
     }
 
-    /// Returns the service that transfers bodies by RDMA for requests with an RDMA token. The
-    /// handle stays valid while the server runs.
+    /// Returns the service that transfers object data by RDMA, for requests that carry an RDMA
+    /// token header. The handle stays valid while the server runs.
     pub fn token_service(&self) -> Arc<TokenService> {
         self.handler.token_service().clone()
     }
 
-    /// Returns the shortage signal, which is active while a new connection has waited too long at
-    /// the connection limit.
+    /// Returns the signal that is active while a new connection has waited too long at the
+    /// connection limit.
     pub fn connection_shortage(&self) -> ShortageSignal {
         self.connection_shortage.clone()
     }
@@ -127,9 +129,9 @@ impl Server {
         self.socket.local_addr()
     }
 
-    /// Serves until `shutdown_signal` resolves, and then lets requests in progress finish. The listener
-    /// stays open for most of the shutdown timeout. A connection accepted during that time may send
-    /// one request.
+    /// Serves until `shutdown_signal` resolves, and then lets requests in progress finish. While
+    /// they finish, the server still accepts connections, for up to three quarters of the shutdown
+    /// timeout. Each of those connections may send one request.
     pub fn run(
         self,
         shutdown_signal: impl Future<Output = ()> + Send + 'static,
@@ -307,16 +309,16 @@ async fn run_connection(
             () = permit.wait_for_eviction() => {}
         }
     }
-    // Release the permit before the rest of the linger period, so that a waiting connection is not
-    // delayed.
+    // Release the permit now, so that a waiting connection need not wait until this one has
+    // finished lingering.
     drop(permit);
     linger_future.await;
 }
 
 /// Finishes the request in progress, and sends its whole response.
 ///
-/// This awaits the connection itself. Calling `poll_without_shutdown` would drop the unwritten part
-/// of the last response.
+/// This awaits `connection` instead of calling `poll_without_shutdown`, which would drop the
+/// unwritten part of the last response.
 async fn finish_gracefully<S>(
     connection: &mut http1::Connection<TokioIo<Socket>, S>,
 ) -> hyper::Result<()>

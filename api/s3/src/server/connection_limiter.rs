@@ -1,6 +1,6 @@
 //! Limits the number of connections. At the limit, a new connection evicts the connection that has
-//! been idle longest. If none is idle, it evicts a connection whose client has stalled while
-//! sending a request.
+//! been idle longest. If none is idle, it evicts a stalled uploader, which is a client that stopped
+//! sending in the middle of a request body.
 
 use super::tracker::RequestTracker;
 use crate::body::idle::{IdleConnections, IdleKey, StalledUploaders};
@@ -54,7 +54,7 @@ pub struct ResponseBody {
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter for `max_connections` connections, with a minimum of one.
+    /// Creates a limiter that allows `max_connections` connections, or one if that is zero.
     pub fn new(max_connections: usize) -> Arc<Self> {
         let semaphore = Arc::new(Semaphore::new(
             max_connections.clamp(1, Semaphore::MAX_PERMITS),
@@ -242,8 +242,8 @@ mod tests {
         );
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&third_permit).await && !is_evicted(&second_permit).await);
-        // The evicted connection does not close and keeps its permit, as if it had just received a
-        // request. The limiter therefore evicts the next idle connection.
+        // The evicted connection keeps its permit, as it would if it had just received a request.
+        // The limiter therefore evicts the next idle connection.
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&second_permit).await);
         assert!(poll!(pin!(limiter.acquire())).is_pending());

@@ -55,9 +55,9 @@ use tracing::{debug, warn};
 /// Memory budget for the XML bodies of all unsigned requests. A separate budget keeps anonymous
 /// clients from starving authenticated users.
 const ANONYMOUS_BODY_BUDGET_BYTES: u64 = 8 << 20;
-/// At most `max_connections / FORM_CONNECTIONS_DIVISOR` clients may be sending the fields of a
-/// browser POST form at once. If another one arrives, the client that has been stalled longest is
-/// evicted.
+/// Limits how many clients may be sending the fields of a browser POST form at once, to
+/// `max_connections / FORM_CONNECTIONS_DIVISOR`. At that limit, a new client evicts the one that
+/// has been stalled longest.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for the bodies of signed requests, except object data.
 const SIGNED_BODY_BUDGET_BYTES: u64 = 32 << 20;
@@ -69,7 +69,8 @@ const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-amz-request-id"
 const HOST_ID_HEADER: HeaderName = HeaderName::from_static("x-amz-id-2");
 const SERVER_HEADER: HeaderName = HeaderName::from_static("server");
 
-/// The HTTP request handler.
+/// Handles the requests of all connections to one listening socket. Each `S3Service` field is an
+/// instance of s3s that is configured for one kind of request.
 pub struct Handler {
     s3_service: S3Service,
     /// Serves the requests that set up and control RDMA connections and transfers.
@@ -83,7 +84,7 @@ pub struct Handler {
     secret_key_provider: SecretKeyProvider,
     non_s3_routes: Box<dyn ApiRoutes>,
     cors: CorsHandler,
-    /// Set if this handler serves the console's listener.
+    /// Set if this handler serves the web console's port.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: RequestLogs,
     telemetry: Telemetry,
@@ -174,8 +175,8 @@ impl Handler {
         &self.rdma_token_service
     }
 
-    /// Writes buffered access logs to their target buckets every `interval` until `shutdown_signal`
-    /// resolves, and then flushes the remaining entries.
+    /// Writes buffered S3 server access logs to their destination buckets every `interval`. When
+    /// `shutdown_signal` resolves, flushes the remaining entries and returns.
     pub async fn deliver_bucket_logs(
         &self,
         interval: Duration,
@@ -267,9 +268,9 @@ impl Handler {
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
                 .is_some();
         let cors_request = self.cors.capture_request(&parts);
-        // hyper sends no "100 Continue" for an empty body. If botocore expected one, it mistakes
-        // the final response for it, and then misreads the next response on the connection. The
-        // connection is therefore closed in that case.
+        // hyper sends no "100 Continue" for an empty body. A botocore client that expects one takes
+        // the final response for the "100 Continue", and then misreads the next response on the
+        // connection. To prevent that, the connection is closed below.
         let was_continue_skipped = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
@@ -385,8 +386,8 @@ impl Handler {
         &self,
         parts: &mut Parts,
     ) -> Result<(AdmittedRequest, &S3Service), Rejection> {
-        // A host name on the console's listener never names a bucket, so skip the check for
-        // misaddressed virtual-hosted requests there.
+        // A misaddressed request is a virtual-hosted request to a host outside the configured
+        // domain. Skip that check on the console's port, where a host name never names a bucket.
         let misaddressed_rules = match self.console {
             Some(_) => None,
             None => {
@@ -419,9 +420,12 @@ impl Handler {
         Ok((admitted_request, service))
     }
 
-    /// Appends a slash to the path of a bucket request if the SigV2 signature is valid for the path
-    /// with the slash. botocore sends `/bucket` but signs `/bucket/`, as Amazon S3 expects. Other
-    /// clients sign the path that they send.
+    /// Appends a slash to a bucket request's path if the client signed the path that way with
+    /// SigV2.
+    ///
+    /// botocore sends `/bucket` but signs `/bucket/`, as Amazon S3 expects. Other clients sign the
+    /// path that they send. To tell them apart, this checks the signature against the path with the
+    /// slash.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
         if path.ends_with('/') || host::addresses_object(parts, &self.rules) {
@@ -559,8 +563,8 @@ impl Handler {
     }
 }
 
-/// Whether the request is a health or readiness check. The host name does not matter, with one
-/// exception: in a signed request to a virtual-hosted bucket, the path is an object key.
+/// Whether the request is a health or readiness check. A signed request to a virtual-hosted bucket
+/// never is, because its path is an object key.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)

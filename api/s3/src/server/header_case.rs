@@ -1,10 +1,10 @@
 //! Capitalizes response header names as S3 does. HTTP header names are case-insensitive, but libs3
 //! and other old clients recognize only S3's spelling.
 //!
-//! hyper writes names in lower case unless the message carries a header case map. That map's type
-//! is private, but hyper attaches one to parsed requests, for use by proxies. This module therefore
-//! makes hyper parse one in-memory request that has S3's spellings. Every response then gets a copy
-//! of that request's map.
+//! hyper writes names in lower case unless the message's extensions hold a header case map. That
+//! map's type is private, so it cannot be built directly. But hyper attaches one to the requests
+//! that it parses, for use by proxies. This module therefore makes hyper parse one in-memory
+//! request that has S3's spellings. Every response then gets a copy of that request's map.
 
 use hyper::body::Incoming;
 use hyper::http::Extensions;

@@ -23,8 +23,8 @@ pub fn s3s_limits() -> Arc<S3Config> {
     Arc::new(limits)
 }
 
-/// Creates an s3s service builder for `operations`. If `domain` is set, virtual-hosted-style
-/// addressing is enabled under it.
+/// Creates an s3s service builder that serves `operations`. If `domain` is set, its subdomains are
+/// treated as virtual-hosted buckets.
 pub fn service_builder(
     key_usage: &KeyUsageRecorder,
     operations: &Operations,

@@ -98,8 +98,8 @@ impl ListenSocket {
         self.address
     }
 
-    /// Serves requests until this future is dropped. The liveness check succeeds; every other
-    /// request gets a 503 that gives `reason`.
+    /// Serves requests while the gateway is starting, until this future is dropped. The liveness
+    /// check succeeds. Every other request gets a 503 with `reason` in its body.
     pub async fn serve_not_ready(&self, reason: &'static str) {
         let mut tasks = JoinSet::new();
         loop {

@@ -1,5 +1,5 @@
-//! Determines the client's address and scheme behind trusted load balancers. Forwarding headers
-//! from any other peer are ignored.
+//! Determines a client's address and use of TLS when its request comes through a trusted proxy,
+//! such as a load balancer. `X-Forwarded-*` headers from any other peer are ignored.
 
 use hyper::HeaderMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ pub struct TrustedProxies {
     terminates_tls: bool,
 }
 
-/// A trusted proxy entry is not a valid address or network.
+/// An entry in the list of trusted proxies is neither an IP address nor a network.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("the trusted proxy {0:?} is neither an IP address nor a network such as 10.0.0.0/24")]
 pub struct InvalidProxyError(String);
@@ -58,8 +58,8 @@ impl TrustedProxies {
             .any(|network| network.contains(address))
     }
 
-    /// Determines the original client of a request received from `peer_ip`. `is_peer_tls` describes the
-    /// connection from that peer.
+    /// Determines the original client of a request received from `peer_ip`. `is_peer_tls` says
+    /// whether the connection from that peer uses TLS.
     pub(super) fn resolve_client(
         &self,
         peer_ip: IpAddr,
@@ -74,8 +74,8 @@ impl TrustedProxies {
         }
         let used_plain_http = header_values_reversed(headers, FORWARDED_PROTO_HEADER)
             .any(|scheme| !scheme.eq_ignore_ascii_case("https"));
-        // Walk backwards through `X-Forwarded-For`, and take the first untrusted address as the
-        // client. The client may have forged the entries to the left of that address.
+        // Scan `X-Forwarded-For` from right to left. The first untrusted address is the client.
+        // Entries further left are ignored, because the client could have forged them.
         let mut address = Some(peer_ip);
         for text in header_values_reversed(headers, FORWARDED_FOR_HEADER) {
             address = parse_address(text);
@@ -93,7 +93,8 @@ impl TrustedProxies {
 /// Returns the comma-separated values of a header, last value first.
 fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     let header_lines: Vec<_> = headers.get_all(name).iter().collect();
-    // A value that is not text becomes `?`, which is neither a valid address nor `https`.
+    // Replace a non-ASCII value with `?`. Callers then treat it as invalid, because it is neither
+    // an address nor `https`.
     header_lines
         .into_iter()
         .rev()

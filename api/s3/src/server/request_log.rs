@@ -1,5 +1,6 @@
-//! Records a request and its response for the audit log and bucket access logs. The record is
-//! written when the last response byte is sent, or the client disconnects.
+//! Records a request and its response for two logs: the gateway's audit log, and the S3 server
+//! access log of the request's bucket. The record is written when the last response byte has been
+//! sent, or when the client disconnects.
 
 use crate::body::progress::BodyProgress;
 use crate::query::percent_decode;
@@ -107,7 +108,7 @@ struct LoggedRequest {
 
 struct LoggedResponse {
     status: u16,
-    /// Whether the audit log was unavailable when the request arrived.
+    /// Whether the request was rejected because the audit log was unavailable.
     is_audit_log_unavailable: bool,
     s3_error_code: Option<String>,
     loggable_access_key: Option<String>,
@@ -126,7 +127,8 @@ fn header_text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
 }
 
 impl RequestLogs {
-    /// Starts a record for the request, unless no log needs it.
+    /// Starts a log record for the request. Returns `None` if neither the audit log nor the
+    /// bucket's access log is enabled.
     pub fn start_record(
         &self,
         parts: &Parts,
@@ -298,8 +300,9 @@ impl RequestLogRecord {
             bytes_sent: self.bytes_sent,
             object_size,
             total_ms: self.elapsed_ms(),
-            // Omit the turn-around time for a request with a body, since the arrival time of the
-            // body's last byte is unknown.
+            // S3's turn-around time runs from the last request byte to the first response byte.
+            // Omit it for a request with a body, because the arrival time of that last byte is not
+            // recorded.
             turn_around_ms: response
                 .map(|response| response.first_byte_ms)
                 .filter(|_| request.content_length.unwrap_or(0) == 0),
@@ -372,8 +375,9 @@ impl LoggedRequest {
     }
 }
 
-/// Extracts the access key from a SigV4 credential. An access key may contain slashes, so this
-/// function counts the scope's four parts from the end.
+/// Extracts the access key from a SigV4 credential, which is
+/// `key/date/region/service/aws4_request`. The key may itself contain slashes, so they are counted
+/// from the end.
 fn access_key_from_credential(credential: &str) -> Option<String> {
     let key_end = credential.rmatch_indices('/').nth(3)?.0;
     Some(credential[..key_end].to_owned())
@@ -388,8 +392,8 @@ fn access_key_from_parameter(name: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Returns whether a claimed access key is safe to log: it belongs to a user, or has the form of a
-/// temporary access key. Any other value could be a secret key sent by mistake.
+/// Returns whether a claimed access key is safe to log. It is safe if it belongs to a user, or has
+/// the form of a temporary access key. Any other value could be a secret key sent by mistake.
 fn is_safe_to_log(access_key: &str, config: &Config) -> bool {
     let is_temporary = || {
         access_key.len() == 20

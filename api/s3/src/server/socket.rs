@@ -1,6 +1,6 @@
-//! A client socket with stall detection. A client that stops reading is disconnected if other
-//! connections are waiting to be served. Otherwise the client may pause for a long time, as
-//! training jobs do while they checkpoint.
+//! A client socket that detects a client that has stopped reading (a stalled client). Such a client
+//! is disconnected if new connections are waiting at the connection limit. Otherwise it may pause
+//! for a long time, as training jobs do while they checkpoint.
 //!
 //! Only time spent blocked on writes counts toward a stall.
 
@@ -17,12 +17,12 @@ use tokio_rustls::rustls::ServerConnection;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// A client is stalled once writes have blocked for this long in total, without the client
-/// accepting `STALL_RESET_BYTES` bytes. No client is disconnected sooner, even if other connections
-/// are waiting.
+/// A client counts as stalled if writes block for this long in total before it has accepted
+/// `STALL_RESET_BYTES` more bytes. No client is disconnected sooner, even if other connections are
+/// waiting.
 ///
-/// The window is long because the kernel reports progress in large steps, each a fraction of the
-/// send buffer.
+/// The window is long because progress is visible only in large steps. The kernel unblocks a writer
+/// only after a sizeable part of the send buffer has drained.
 const STALL_WINDOW: Duration = Duration::from_secs(20);
 /// Number of bytes that a client must accept to restart the stall window.
 const STALL_RESET_BYTES: usize = 640 << 10;
@@ -33,7 +33,7 @@ const STALL_DURATION_MAX: Duration = Duration::from_secs(3600);
 /// connections are waiting.
 const CHECKS_PER_WINDOW: u32 = 20;
 
-/// How long to read and discard the remainder of a request after the response is sent.
+/// How long [`linger`] reads and discards the rest of a request after the response has been sent.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client connection, with or without TLS.
@@ -179,7 +179,8 @@ impl AsyncWrite for Socket {
 }
 
 /// Shuts down the sending side, and discards input until the client closes the connection or
-/// `LINGER_TIMEOUT` expires.
+/// `LINGER_TIMEOUT` expires. Closing a socket with unread input would send a TCP reset, and the
+/// client could miss the response.
 pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain_future = async {
         stream.shutdown().await?;

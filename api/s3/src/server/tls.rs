@@ -93,8 +93,8 @@ impl ReloadingTlsAcceptor {
             match self.reload_if_changed().await {
                 Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
-                // The error may be temporary: the certificate and key may not match because only
-                // one of the files has been updated so far.
+                // The error may be temporary. If only one of the two files has been replaced so
+                // far, the certificate and key do not match.
                 Err(error) => {
                     warn!(
                         %error,
@@ -106,8 +106,8 @@ impl ReloadingTlsAcceptor {
         }
     }
 
-    /// Reloads the files, and returns whether they changed. The files are read on a blocking
-    /// thread, so that a hung network file system stalls only this task.
+    /// Reads the files, and loads them if they have changed. Returns whether they had. The read
+    /// runs on a blocking thread, so that a hung network file system stalls only this task.
     async fn reload_if_changed(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let read_task = tokio::task::spawn_blocking(move || files.read());
@@ -272,7 +272,8 @@ pub mod tests {
         tokio::join!(server, client)
     }
 
-    /// Runs `client` against one accepted connection, and returns both sides' results.
+    /// Accepts one connection, and runs `client` on its other end. Returns the server's result and
+    /// the client's.
     async fn serve_one_client<T>(
         tls: &ReloadingTlsAcceptor,
         client: impl AsyncFnOnce(TcpStream) -> T,

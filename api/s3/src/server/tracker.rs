@@ -1,6 +1,5 @@
 //! Tracks a request from the arrival of its headers to the last response byte, and updates the
-//! request metrics. If request logging or tracing is enabled, also writes the log record or the
-//! trace.
+//! request metrics. Also writes the request's log record and trace, if it has them.
 
 use super::request_log::{RequestLogRecord, error_code};
 use crate::body::progress::BodyProgress;

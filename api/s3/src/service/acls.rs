@@ -111,7 +111,8 @@ impl Operations {
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 
-    /// Adds the ACL that the request specifies to the new object's stored headers.
+    /// Adds the ACL that the request specifies to `stored_headers`, which will be saved with the
+    /// new object.
     pub(super) async fn add_acl_to_stored_headers(
         &self,
         access_request: &AccessRequest,

@@ -167,8 +167,8 @@ impl Operations {
     }
 }
 
-/// Parses the requested attribute names from the raw header. The s3s crate (the S3 protocol layer)
-/// also parses them, but mistakes a comma-separated list for one name.
+/// Parses the requested attribute names from the raw header. The S3 library (s3s) also parses the
+/// header, but mistakes a comma-separated list for one name.
 fn parse_requested_attributes(
     request: &S3Request<GetObjectAttributesInput>,
 ) -> S3Result<Vec<&str>> {

@@ -180,9 +180,9 @@ impl Operations {
         }
         match buckets::create(&*self.backend, &bucket_creator, name.clone(), settings).await {
             Ok(_) => {}
-            // As in S3, recreating one's own bucket succeeds in us-east-1. A request for Object
-            // Lock still fails, because success would wrongly suggest that Object Lock is now
-            // enabled.
+            // As in S3, creating a bucket that the requester already owns succeeds in us-east-1. It
+            // still fails if Object Lock was requested, because success would wrongly suggest that
+            // Object Lock is now enabled.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
                 if is_object_lock_off && &*self.region == DEFAULT_REGION =>
             {

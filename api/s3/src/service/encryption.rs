@@ -36,8 +36,8 @@ const BLOCKED_TYPE_NONE: &str = "NONE";
 
 impl Operations {
     /// Returns whether the request may carry an SSE-C key. That requires TLS, unless the
-    /// configuration allows SSE-C over plain HTTP. Behind a trusted proxy, the connection between
-    /// the client and the proxy is the one that must use TLS.
+    /// configuration allows SSE-C over plain HTTP. Behind a trusted proxy, what counts is whether
+    /// the client reached the proxy over TLS.
     fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
         let is_tls = extensions
             .get::<RequestContext>()
@@ -70,7 +70,8 @@ impl Operations {
         Ok(encryption)
     }
 
-    /// Parses the SSE-C key that a client sends for an existing object.
+    /// Parses the SSE-C key that a client sends for an existing object. `header_names` selects the
+    /// headers: those for the object itself, or those for a copy source.
     pub(super) fn customer_key<T>(
         &self,
         request: &S3Request<T>,
@@ -88,8 +89,8 @@ impl Operations {
         .map_err(to_s3_error)
     }
 
-    /// Parses the SSE-C key of a request that cannot choose an encryption method: a read or a part
-    /// upload. Rejects the request if it has `x-amz-server-side-encryption`.
+    /// Parses the SSE-C key of a read or a part upload. Such a request cannot choose an encryption
+    /// method, so it is rejected if it has `x-amz-server-side-encryption`.
     pub(super) fn customer_key_for_read<T>(
         &self,
         request: &S3Request<T>,

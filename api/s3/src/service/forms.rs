@@ -33,8 +33,8 @@ use tenfour_ops::transfer::{Source, SourceError, WriteDestination, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
-    /// Handles a form upload whose signature is already verified. The s3s crate sees only a stub
-    /// request ([`form::placeholder_request`]), so the real form arrives in the request's
+    /// Handles a form upload whose signature is already verified. The S3 library (s3s) has parsed
+    /// only a dummy form ([`form::placeholder_request`]). The real form is in the request's
     /// extensions.
     pub(super) async fn on_post_object(
         &self,
@@ -139,8 +139,9 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. `file_source` reports a file larger than `allowed_sizes` as
-/// `SourceError::TooLong`, and a smaller one as `SourceError::Truncated`.
+/// Maps a write error to an S3 error, including violations of the policy's size range.
+/// `file_source` reports a file above `allowed_sizes` as `SourceError::TooLong`, and one below it
+/// as `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
     file_source: &dyn Source,

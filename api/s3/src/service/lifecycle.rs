@@ -29,7 +29,8 @@ use tenfour_types::{ObjectKey, VersionRef};
 
 const EXPIRATION_HEADER: &str = "x-amz-expiration";
 
-/// The value reported for `TransitionDefaultMinimumObjectSize` if the client did not set one.
+/// The value reported for `TransitionDefaultMinimumObjectSize` if the client did not set one. The
+/// setting is only stored and reported, because transitions are not supported.
 const DEFAULT_TRANSITION_MINIMUM_SIZE: &str =
     TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
 const VALID_TRANSITION_MINIMUM_SIZES: [&str; 2] = [

@@ -1,5 +1,5 @@
-//! Validates lifecycle rules, and converts them between the S3 API types and the stored format.
-//! Where the S3 documentation is silent, this module does what Amazon S3 does in practice.
+//! Validates lifecycle rules, and converts them between the S3 API types (DTOs) and the stored
+//! format. Where the S3 documentation is silent, this module does what Amazon S3 does in practice.
 
 use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection};
@@ -265,8 +265,8 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects a filter that tests tags or object size. Call it for actions on delete markers or
-/// incomplete uploads, which have neither.
+/// Rejects a filter that tests tags or object size. This is for actions on delete markers and
+/// incomplete uploads, because those have no tags and no size.
 fn require_prefix_only(filter: &Filter, action_name: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid_request(format!(

@@ -59,7 +59,7 @@ impl KeyEncoding {
     }
 }
 
-/// A page of an object listing, converted to the response types of the s3s crate.
+/// A page of an object listing, converted to the response types of the S3 library (s3s).
 struct ResponsePage {
     objects: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
@@ -253,8 +253,8 @@ impl Operations {
             .map_or_else(|| bucket_owner.clone(), |id| self.user_dto(id))
     }
 
-    /// Returns the user who started an upload, or `owner` if the upload's headers record no
-    /// initiator.
+    /// Returns the user who started an upload. Falls back to `owner` if the upload's stored headers
+    /// do not record that user.
     fn upload_initiator(
         &self,
         upload_headers: &tenfour_types::Headers,

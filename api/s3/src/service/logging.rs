@@ -18,8 +18,8 @@ use tenfour_ops::requester::{AccessRequest, LogDeliveryDecision};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
 
-/// Maximum length of `TargetPrefix`. A log object's key is this prefix followed by a timestamp, so
-/// the limit leaves space for the timestamp.
+/// Maximum length of `TargetPrefix`. A log object's key is this prefix followed by a timestamp, and
+/// the whole key must fit within the key length limit.
 const TARGET_PREFIX_BYTES_MAX: usize = 800;
 
 impl Operations {
@@ -75,19 +75,22 @@ impl Operations {
     }
 
     /// Refreshes the cached configuration, so that this gateway applies a changed setting
-    /// immediately. Errors are ignored, because the gateway would still pick up the change on its
-    /// next request, as all other gateways do.
+    /// immediately. Errors are ignored, because the refresh is only a shortcut. Without it, this
+    /// gateway picks up the change on its next request, as all other gateways do.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
 
-/// Validates the target bucket for access logs. It must have the same owner as the source bucket,
-/// and its policy must not deny writes by the logging service.
+/// Validates the target bucket, which receives the access logs of the source bucket. The target
+/// must meet three conditions:
 ///
-/// The owner check alone is not enough. The root user owns the buckets of all IAM users, so one
-/// team could still write into another team's bucket. The target bucket must therefore also allow
-/// writes by either the logging service or the requester.
+/// - It has the same owner as the source bucket.
+/// - Its policy does not deny writes by the logging service (`logging.s3.amazonaws.com`).
+/// - It allows writes by either the logging service or the requester.
+///
+/// The third condition is needed because the root user owns the buckets of all IAM users. With only
+/// the owner check, one team could write logs into another team's bucket.
 fn check_log_target(
     config: &Config,
     access_request: &AccessRequest,

@@ -1,5 +1,5 @@
-//! Implements the s3s crate's `S3` trait by delegating each operation to a handler in a submodule.
-//! For operations that are not listed here, s3s responds with 501 Not Implemented.
+//! Implements the `S3` trait of the S3 library (s3s), by delegating each operation to a handler in
+//! a submodule. For operations that are not listed here, s3s responds with 501 Not Implemented.
 
 mod acls;
 mod attributes;
@@ -35,8 +35,10 @@ use s3s::dto;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
 /// Defines one `S3` trait method for each line of the form `name = handler(argument): Input ->
-/// Output`. The method calls `handler` with the optional `argument` and the request. Its signature
-/// is spelled out in the form that `async_trait` generates.
+/// Output`. The method calls `handler` with the optional `argument` and the request.
+///
+/// `async_trait` cannot see inside a macro call, so each method has the boxed-future signature that
+/// `async_trait` would generate.
 macro_rules! operations {
     ($($name:ident = $handler:ident($($argument:expr)?): $input:ident -> $output:ident;)*) => {$(
         fn $name<'this, 'response>(

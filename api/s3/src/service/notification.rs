@@ -42,8 +42,9 @@ impl Operations {
         Ok(S3Response::new(output))
     }
 
-    /// Sets the bucket's notification rules. As in S3, each event target (destination) must first
-    /// accept a test event, unless the client skips destination validation.
+    /// Sets the bucket's notification rules. Each rule names an event target, which is a
+    /// destination defined in the gateway's configuration. As in S3, each target must first accept
+    /// a test event, unless the client skips destination validation.
     pub(super) async fn on_put_bucket_notification_configuration(
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,

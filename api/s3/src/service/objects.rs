@@ -264,8 +264,8 @@ impl Operations {
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_self_copy =
             copy_source.key == key && copy_source.read_access_request.bucket() == access.bucket();
-        // A copy of an object onto itself must change something. As in S3, it is always allowed in
-        // a bucket that has default encryption.
+        // As in S3, reject a copy of an object onto itself that changes nothing. Such a copy is
+        // allowed if the bucket has default encryption.
         if !has_changes
             && is_self_copy
             && self
@@ -339,8 +339,8 @@ impl Operations {
                 ReplicationStatus::remove_from(&mut source_headers);
                 source_headers
             };
-            // Authorize again with the tags of the version being copied. The source may have
-            // changed since `fetch_tags` read them.
+            // Authorize again, with the tags of the version that is actually being copied. The
+            // source may have been overwritten or retagged since `fetch_tags` ran.
             let write_access_request = if replaces_tags {
                 write_access_request.clone()
             } else {
@@ -415,8 +415,8 @@ impl Operations {
     }
 
     /// Returns whether the cached policies allow a deletion. Anonymous requests must pass this
-    /// check before [`delete::delete_many`] runs. That function may query the metadata service for
-    /// each denied key, which would let anonymous clients overload the service.
+    /// check first, because [`delete::delete_many`] may query the metadata service for each denied
+    /// key. Anonymous clients could otherwise overload that service.
     fn is_delete_allowed_by_cached_config(
         &self,
         access_request: &AccessRequest,
@@ -447,8 +447,8 @@ impl Operations {
         let source_access_request = copy_source
             .read_access_request
             .with_object_attributes(Some(source_attributes.clone()));
-        // The tags go to the new object, so the write check ignores the attributes of any object
-        // that the copy overwrites.
+        // The tags are written to the new object. The write check therefore ignores the attributes
+        // of any existing object that the copy overwrites.
         read_actions
             .iter()
             .all(|action| source_access_request.also_allows(&config, action))

@@ -21,7 +21,7 @@ use tenfour_ops::transfer::{SourceError, WriteError};
 use tenfour_types::ChecksumKind;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The checksum stored with an object if the client specifies none.
+/// The checksum algorithm that is used for an object if the client specifies none.
 pub(super) const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 
 /// Maximum number of concurrent anonymous uploads. Anonymous uploads have their own limit, because
@@ -107,7 +107,8 @@ pub(super) fn request_url<T>(request: &S3Request<T>) -> String {
     )
 }
 
-/// Returns the requester that `AccessCheck` stored in the request's extensions.
+/// Returns the requester, which the authorization hook (`AccessCheck`) stored in the request's
+/// extensions.
 pub(super) fn requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
     let requester = request.extensions.get::<Requester>().cloned();
     requester.ok_or_else(|| {
@@ -118,7 +119,7 @@ pub(super) fn requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
     })
 }
 
-/// Returns a request header, if it is valid text.
+/// Returns the value of a request header, or `None` if it is absent or not printable ASCII.
 pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a str> {
     request
         .headers
@@ -126,8 +127,8 @@ pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a
         .and_then(|value| value.to_str().ok())
 }
 
-/// Returns the `AccessRequest` that `AccessCheck` authorized before the body was read. If the
-/// request has none for `bucket`, returns a new one that is not yet authorized.
+/// Returns the `AccessRequest` that `AccessCheck` authorized before the body was read. If there is
+/// none for `bucket`, returns a new one that has not been authorized yet.
 pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
     if let Some(access_request) = request
         .extensions
@@ -140,8 +141,9 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
-/// Opens the request body, and also returns whether the body has signed chunks.
-/// `default_checksum_kinds` are the checksums to compute if the client chose none.
+/// Opens the request body for reading. The returned flag says whether the body has signed
+/// `aws-chunked` chunks. `default_checksum_kinds` are the checksums to compute if the client chose
+/// none.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_checksum_kinds: &[ChecksumKind],
@@ -159,7 +161,8 @@ pub(super) fn open_body<T>(
         )?;
         Some((body_source, body.has_signed_chunks()))
     });
-    // `RawBody` is missing only if `guard::admit` did not recognise the URL path as an object path.
+    // `RawBody` is missing only if `guard::admit_request` did not recognise the URL path as an
+    // object path.
     opened_body.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,
@@ -168,7 +171,8 @@ pub(super) fn open_body<T>(
     })
 }
 
-/// Converts a write error, distinguishing a bad chunk signature from a payload hash mismatch.
+/// Converts a write error to an S3 error. `SourceError::SignatureMismatch` means a bad chunk
+/// signature if the body has signed chunks, and otherwise a wrong payload hash.
 pub(super) fn map_write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
     if has_signed_chunks && matches!(error, WriteError::Source(SourceError::SignatureMismatch)) {
         let message =
@@ -181,7 +185,7 @@ pub(super) fn map_write_error(error: WriteError, has_signed_chunks: bool) -> S3E
     to_s3_error(error)
 }
 
-/// Builds the `Owner` DTO for a user.
+/// Builds the `Owner` element of a response.
 pub(super) fn owner_dto(user_id: &str, display_name: &str) -> Owner {
     Owner {
         id: Some(user_id.to_owned()),

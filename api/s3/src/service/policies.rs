@@ -1,4 +1,4 @@
-//! Handlers for bucket policies and their public status.
+//! Handlers for bucket policies, including GetBucketPolicyStatus.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, to_s3_error};
@@ -18,8 +18,8 @@ use tenfour_ops::transfer::Authorize as _;
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 impl Operations {
-    /// Returns the policy text as it was submitted. Only principals that have since been renamed or
-    /// deleted are rewritten.
+    /// Returns the policy text as it was submitted, with one exception. If a principal has since
+    /// been renamed or deleted, its entry is rewritten to reflect that.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,

@@ -1,12 +1,12 @@
-//! Transfers object data by RDMA for requests that carry an RDMA descriptor (also called a token),
-//! which identifies a buffer in the client's memory. The descriptor is in `x-amz-rdma-token`, or in
-//! another vendor's equivalent header.
+//! Transfers object data by RDMA for requests that carry an RDMA descriptor. A descriptor, also
+//! called a token, identifies a buffer in the client's memory. Clients send it in
+//! `x-amz-rdma-token`, or in a vendor-specific header.
 //!
 //! Only GetObject, PutObject and UploadPart have an RDMA data path. All other operations ignore the
 //! header.
 //!
-//! Invariant: a PUT or part upload that has an RDMA descriptor and no HTTP body either stores the
-//! data from the client's memory, or fails. It never stores an empty object or part instead.
+//! Invariant: an upload with an RDMA descriptor and no HTTP body either stores the data from the
+//! client's memory, or fails. It never stores an empty object or part instead.
 
 use super::operations::{Operations, map_write_error, open_body, requester};
 use crate::body::expected::ExpectedDigests;
@@ -65,8 +65,9 @@ pub(super) fn requested_body_transport(headers: &HeaderMap) -> S3Result<BodyTran
     })
 }
 
-/// Finds another vendor's RDMA header. Clients that send such a header cannot fall back to HTTP:
-/// they ignore `x-amz-rdma-reply`, and treat any successful response as a completed RDMA transfer.
+/// Finds a vendor-specific RDMA header. Clients that send such a header cannot fall back to HTTP.
+/// They ignore the `x-amz-rdma-reply` response header, and treat any successful response as a
+/// completed RDMA transfer.
 fn find_vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma_header = |name: &str| {
         name == DELL_DESCRIPTOR_HEADER
@@ -174,8 +175,8 @@ impl Operations {
                     self.count_and_convert_error(TransferError::NotSupported(reason)),
                 ));
             }
-            // Clients of NVIDIA's cuObject library may send both a descriptor and a body. Store the
-            // body.
+            // Clients of NVIDIA's cuObject library, whose descriptors use no established
+            // connection, may send both a descriptor and a body. Store the body.
             BodyTransport::Rdma(client_memory) if !client_memory.is_connected() => {
                 Some("The request has an HTTP body, which was stored instead of the data in the RDMA buffer.".to_owned())
             }
@@ -281,8 +282,10 @@ impl Operations {
     }
 
     /// Writes an object or range into the client's memory, and updates `headers` for a response
-    /// without an HTTP body. Returns `None` on success. If RDMA is not supported for this transfer,
-    /// returns the reason. The caller must then send the data over HTTP.
+    /// without an HTTP body.
+    ///
+    /// Returns `Ok(None)` on success. Returns `Ok(Some(reason))` if RDMA cannot be used for this
+    /// transfer, in which case the caller must send the data over HTTP.
     pub(super) async fn deliver_by_rdma<T>(
         &self,
         request: &S3Request<T>,
@@ -321,7 +324,7 @@ impl Operations {
     }
 
     /// Prepares to serve a GET over HTTP even though the request has an RDMA descriptor. Fails if
-    /// the descriptor came in another vendor's header, since such clients would not notice the
+    /// the descriptor came in a vendor-specific header, because such a client would not notice the
     /// fallback.
     pub(super) fn fall_back_to_http<T>(
         &self,

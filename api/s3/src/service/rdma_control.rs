@@ -1,11 +1,13 @@
-//! Control requests of S3 over RDMA. `connect` and `disconnect` manage a client's session.
-//! `prepare` negotiates a single transfer, `ready` runs it, and `cancel` abandons it. All arguments
-//! are HTTP headers.
+//! Handles the control requests of S3 over RDMA. These are HTTP requests that carry all their
+//! arguments in headers. `connect` and `disconnect` open and close a client's RDMA session.
+//! `prepare` negotiates a single transfer, `ready` runs it, and `cancel` abandons it.
 //!
-//! The URL paths of these requests contain no bucket name, so they go to a dedicated s3s service
-//! that accepts any path. That service verifies the signature, which covers every `x-amz-*` header,
-//! and then routes the request here. An RDMA session belongs to the access key that signed the
-//! request. The operations are implemented in the `token` module of `api/rdma`.
+//! The URL path of a control request contains no bucket name. Control requests therefore go to a
+//! separate instance of the S3 library (s3s), which accepts any path. The library verifies the
+//! signature, which covers every `x-amz-*` header, and then routes the request here.
+//!
+//! An RDMA session belongs to the access key that signed the request. Sessions and transfers are
+//! implemented in the `token` module of `api/rdma`.
 
 use super::rdma_body::{count_rdma_error, record_transfer};
 use super::translate;
@@ -539,8 +541,9 @@ fn control_error_to_rejection(error: ControlError) -> Rejection {
     }
 }
 
-/// If `error` is a 501, adds a `PROTOCOL_STATUS` header with the value `unsupported`. Clients of
-/// the `hipobj-rc-v2` protocol read this header.
+/// If `error` has the status 501, adds a `PROTOCOL_STATUS` header with the value `unsupported`.
+/// That header tells clients of AMD's hipObject library (protocol `hipobj-rc-v2`) that RDMA is not
+/// supported.
 fn with_unsupported_status_header(error: Rejection) -> Rejection {
     if error.status() == Some(501) {
         error.with_header(PROTOCOL_STATUS, "unsupported")

@@ -36,7 +36,6 @@ const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
     ("content-encoding", "response-content-encoding"),
 ];
 
-/// Builds the `ReadRequest` for a GET or HEAD.
 fn build_read_request<T>(
     request: &S3Request<T>,
     range_header: Option<Range>,
@@ -268,8 +267,9 @@ impl Operations {
         Ok(response)
     }
 
-    /// Returns the checksum headers for a read by `partNumber`, or no headers if the object has no
-    /// composite checksum. In such a read, the manifest lists only the requested part.
+    /// Returns the checksum headers for a read by `partNumber`. The manifest in `header_inputs`
+    /// lists only the requested part. Returns no headers if the object has no composite checksum (a
+    /// checksum of its parts' checksums).
     async fn part_checksum_headers(
         &self,
         access_request: &AccessRequest,
@@ -347,8 +347,8 @@ fn not_modified_error(
     error
 }
 
-/// Returns the range for `Content-Range`, or `None` if the whole object was requested or the object
-/// is empty.
+/// Returns the range to report in `Content-Range`. Returns `None` if the request did not ask for a
+/// range or a part, or if the object is empty.
 fn response_range(
     requested_range: ReadRange,
     resolved_range: (u64, u64),
@@ -361,8 +361,8 @@ fn response_range(
     }
 }
 
-/// Returns the `response-*` header overrides in the query. Only signed requests may use them;
-/// otherwise anyone could choose how a browser interprets a public object.
+/// Parses the `response-*` query parameters, which override response headers. Only signed requests
+/// may use them. Otherwise anyone could choose how a browser interprets a public object.
 fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
     let query_value = |parameter_name: &str| {

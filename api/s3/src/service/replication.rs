@@ -1,4 +1,5 @@
-//! Handlers for a bucket's replication configuration.
+//! Handlers for a bucket's replication configuration. In this file, a replica is the copy of an
+//! object that replication writes to the destination bucket.
 
 use super::operations::{Operations, access_request};
 use super::settings::{malformed_xml, parse_document, serialize_document};
@@ -29,9 +30,9 @@ const RULES_MAX: usize = 100;
 const RULE_ID_CHARS_MAX: usize = 255;
 
 impl Operations {
-    /// If the request is a replication write from another cluster, checks that the bucket accepts
-    /// replicated objects, and returns the identity of the source version. Returns `None` for any
-    /// other request.
+    /// Returns the identity of the source version if the request is a replication write from
+    /// another cluster, and `None` otherwise. Rejects a replication write if the bucket does not
+    /// accept replicas.
     pub(super) async fn checked_replica_identity(
         &self,
         extensions: &Extensions,
@@ -193,9 +194,10 @@ fn parse_configuration(
     ))
 }
 
-/// Parses the destination. `role` is the name of a remote: another S3 store that an operator has
-/// registered. The name may be wrapped in an IAM role ARN, because tools such as Terraform require
-/// that form.
+/// Parses the replication destination.
+///
+/// `role` holds the name of a remote, which is another S3 store that an operator has registered.
+/// The name may be wrapped in an IAM role ARN, because tools such as Terraform require that form.
 fn parse_destination(role: &str, bucket_arn: &str) -> Result<ReplicationDestination, Rejection> {
     let account_and_role_name = role
         .strip_prefix("arn:aws:iam::")
@@ -226,7 +228,8 @@ fn parse_rule(rule_dto: &ReplicationRule) -> Result<Rule, Rejection> {
         .and_then(|markers| markers.status.as_ref());
     let replicates_delete_markers = match delete_marker_status {
         Some(status) => parse_is_enabled(status.as_str())?,
-        // S3's original schema, which has no Filter, always replicates delete markers.
+        // A rule without a `Filter` uses S3's original (V1) schema, in which delete markers are
+        // replicated.
         None => rule_dto.filter.is_none(),
     };
     if replicates_delete_markers && !tags.is_empty() {

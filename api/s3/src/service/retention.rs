@@ -23,7 +23,7 @@ use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, attributes, buckets, condition_keys, dates, retention};
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
-/// Maximum default retention (the S3 limit).
+/// Maximum default retention period of a bucket. The limit is the same as in AWS S3.
 const RETENTION_DAYS_MAX: i32 = 36_500;
 const RETENTION_YEARS_MAX: i32 = 100;
 

@@ -1,9 +1,10 @@
-//! Helpers for stored bucket settings, and handlers for the S3 features that this server does not
-//! implement, such as transfer acceleration and request payment.
+//! Helpers for bucket settings that are stored as named text documents. Also has the handlers for
+//! S3 features that this server does not implement, such as transfer acceleration and request
+//! payment.
 //!
-//! A setting for such a feature is accepted and stored only if it requires no action from the
-//! server. Reading a setting that was never set returns the same response as in S3, because bucket
-//! management tools query every setting.
+//! A setting for an unimplemented feature is accepted and stored only if it requires no action from
+//! the server. Bucket management tools query every setting, so reading one that was never set
+//! returns the same response as in AWS S3.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
@@ -26,7 +27,7 @@ const PAYMENT_SETTING: &str = "requestPayment";
 /// default, but a deleted one does not.
 pub(super) const DELETED_SETTING: &str = "";
 
-/// A constant error response: code, status and message.
+/// A constant error response, as (S3 error code, HTTP status, message).
 pub(super) type FixedError = (&'static str, u16, &'static str);
 
 pub(super) const NO_SUCH_WEBSITE_ERROR: FixedError = (
@@ -84,9 +85,11 @@ impl Operations {
         Ok(settings.documents.get(name).cloned())
     }
 
-    /// Removes a setting, and returns whether it was set. If it was not set, nothing is written to
-    /// the metadata service. The request then succeeds even if the cluster's feature level is too
-    /// low for changing settings.
+    /// Removes a setting, and returns whether it was set.
+    ///
+    /// If it was not set, nothing is written to the metadata service. Removing an absent setting
+    /// therefore succeeds even in a cluster that has not been upgraded far enough to store
+    /// settings.
     pub(super) async fn remove_setting(
         &self,
         access_request: &AccessRequest,

@@ -165,7 +165,7 @@ pub(super) fn parse_tags(
     Ok(tags)
 }
 
-/// Validates and serialises a bucket's tags. Returns `None` for an empty set.
+/// Validates a bucket's tags and serializes them as XML. Returns `None` for an empty tag set.
 pub(super) fn serialize_bucket_tags(tagging: Tagging) -> Result<Option<String>, Rejection> {
     let has_tags = !parse_tags(tagging.clone(), BUCKET_TAGS_MAX)?.is_empty();
     has_tags.then(|| serialize_document(&tagging)).transpose()

@@ -24,8 +24,8 @@ pub fn parse_key(key: &str) -> Result<ObjectKey, Rejection> {
         .map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
 }
 
-/// Parses a version id. An empty id is rejected rather than ignored, because ignoring it would turn
-/// the deletion of a version into a deletion of the object.
+/// Parses a version id. An empty id is rejected. If it were ignored, a request to delete one
+/// version would delete the object instead.
 pub fn parse_version_id(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
         return Err(invalid_argument("Version id cannot be the empty string"));
@@ -70,8 +70,8 @@ pub fn etag_to_dto(etag: ETag) -> dto::ETag {
     dto::ETag::Strong(etag.to_string())
 }
 
-/// Converts a timestamp for a response body, truncating it to whole seconds to match the HTTP
-/// headers. Some clients compare the time in a listing with the time in the headers, and treat any
+/// Converts a timestamp for a response body. It is truncated to whole seconds, like the
+/// `Last-Modified` header. Some clients compare a listing's time with that header, and treat any
 /// difference as a change to the object.
 pub fn timestamp_to_dto(unix_ms: u64) -> Timestamp {
     Timestamp::from(datetime_from_ms(unix_ms / 1000 * 1000))
@@ -93,9 +93,9 @@ fn unix_seconds(time: Timestamp) -> i64 {
     OffsetDateTime::from(time).unix_timestamp()
 }
 
-/// Parses the ETags of a condition. The s3s crate mistakes a list of ETags for one ETag with
-/// embedded quotes, so this function splits the list. Splitting at commas is safe because this
-/// server's ETags contain none.
+/// Parses an ETag condition such as `If-Match`. The s3s crate mistakes a list of ETags for one ETag
+/// with embedded quotes, so this function splits the list. Splitting at commas is safe because this
+/// server's ETags contain no commas.
 fn parse_etag_condition(condition: &ETagCondition) -> ETagMatch {
     let Some(etag_list) = condition.as_etag() else {
         return ETagMatch::Any;
@@ -205,7 +205,8 @@ pub fn parse_read_range(
     }
 }
 
-/// Parses `x-amz-copy-source-range`, which must give both ends, into a half-open range.
+/// Parses `x-amz-copy-source-range` into a half-open range. The header must give both the first and
+/// the last byte.
 pub fn parse_copy_range(text: &str) -> Result<(u64, u64), Rejection> {
     let bounds = text
         .strip_prefix("bytes=")
@@ -294,8 +295,9 @@ pub fn checksum_type_to_dto(is_full_object: bool) -> dto::ChecksumType {
     })
 }
 
-/// Infers the checksum type of a listed object, since listing entries do not record it. Returns
-/// `None` for a multipart object with CRC32 or CRC32C, which may have either type.
+/// Infers the checksum type of an object in a listing, because listing entries do not record the
+/// type. Returns `None` for a multipart object with CRC32 or CRC32C, which may be either
+/// `COMPOSITE` or `FULL_OBJECT`.
 pub fn infer_checksum_type(
     etag: ETag,
     checksum_kinds: &[ChecksumKind],

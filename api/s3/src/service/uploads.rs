@@ -310,9 +310,9 @@ impl Operations {
         }
     }
 
-    /// Fills in the encryption and checksum by reading the completed object. The result of a
-    /// retried CompleteMultipartUpload lacks both, because the upload no longer exists. Does
-    /// nothing if the object has since been replaced.
+    /// Fills in the encryption and checksum of `completed_upload` by reading the new object's
+    /// metadata. A retried CompleteMultipartUpload returns neither, because the first attempt
+    /// removed the upload that recorded them. Does nothing if the object has since been replaced.
     async fn fill_encryption_and_checksum(
         &self,
         access_request: &AccessRequest,

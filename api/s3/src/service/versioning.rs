@@ -119,8 +119,8 @@ impl Operations {
         let input = request.input.clone();
         if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
             let unversioned_response = self.list_unversioned(request).await?;
-            // Listing may have refreshed the cached configuration, so check again that versioning
-            // is off.
+            // The listing may have refreshed this gateway's cached bucket settings, so check again
+            // that versioning is off.
             if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
                 return Ok(unversioned_response);
             }

@@ -1,8 +1,9 @@
-//! File contents, and the loss of unflushed writes on a power cut.
+//! The contents of a simulated file, including the loss of unflushed writes on a power cut.
 //!
-//! Contents are stored as sparse pages. An undo record holds the previous contents of the pages
-//! written since the last flush. A flush (`fsync`) drops the undo records. A power cut reverts all,
-//! some or none of those pages, depending on the simulation's random seed.
+//! A file is stored as pages, and a page that was never written takes no memory. An undo record
+//! holds the previous contents of the pages written since the last flush. A flush (`fsync`) drops
+//! the undo records. A power cut reverts all, some or none of those pages, depending on the
+//! simulation's random seed.
 
 use super::random::Random;
 use std::collections::BTreeMap;
@@ -27,8 +28,8 @@ struct UndoRecord {
 pub struct FileContent {
     pub len: u64,
     pages: Vec<SparsePage>,
-    /// Undo records, oldest first. A write during a flush starts a new record, so there can be
-    /// several.
+    /// Undo records, oldest first. There can be several, because a write made during a flush starts
+    /// a new record, which that flush does not cover.
     undo_records: Vec<UndoRecord>,
     /// Number of undo records, counted from the oldest, that the flush in progress covers.
     flushing_record_count: usize,
@@ -124,7 +125,8 @@ impl FileContent {
         self.flushing_record_count > 0
     }
 
-    /// Completes all flushes in progress.
+    /// Makes the writes before the most recent `start_flush` durable, by dropping their undo
+    /// records.
     pub fn finish_flush(&mut self) {
         self.undo_records.drain(..self.flushing_record_count);
         self.flushing_record_count = 0;
@@ -133,8 +135,9 @@ impl FileContent {
     /// Randomly keeps, reverts or tears each unflushed page.
     pub fn simulate_power_cut(&mut self, random: &mut Random) {
         for record in std::mem::take(&mut self.undo_records).into_iter().rev() {
-            // If the file was extended, the new length may survive, in which case the added range
-            // may read as zeros. If the file was truncated, the old length is always restored.
+            // If the file was extended, the new length may survive without the data, so the added
+            // range may read as zeros. If the file was truncated, the old length is always
+            // restored.
             if self.len < record.old_len || random.once_in(2) {
                 self.len = record.old_len;
             }

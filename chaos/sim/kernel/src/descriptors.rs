@@ -1,8 +1,10 @@
-//! The file descriptor table, and `epoll` readiness notification.
+//! The simulated file descriptor table, and `epoll` readiness notification.
+//!
+//! A descriptor refers to an open file ([`OpenFile`]), which is identified internally by a file id.
 //!
 //! Simulated descriptors start at [`FIRST_FD`]. Lower descriptors belong to the real kernel, and
 //! are used only for file-backed memory. As in POSIX, a new descriptor gets the lowest free number.
-//! However, the numbers that a killed machine held are never reused.
+//! The exception is that the descriptors of a killed machine are never reused.
 //!
 //! Invariant: the last close of a file removes the file from every epoll set.
 

@@ -1,7 +1,9 @@
-//! The simulated file system. Each machine keeps its files in its own top-level directory.
+//! The simulated file system. All machines share one directory tree, in which each machine has its
+//! own top-level directory.
 //!
-//! Like a file, a directory keeps undo records of its changes since the last flush. A power cut
-//! reverts a random number of the most recent changes. A rename within one directory is atomic.
+//! A directory keeps an undo record for each change to its entries since its last flush (`fsync`).
+//! A power cut uses these records to revert a random number of the most recent changes. A rename
+//! within one directory is a single change, so it is atomic.
 
 use super::content::FileContent;
 use super::random::Random;
@@ -47,8 +49,8 @@ type DirectoryUndoRecord = Vec<(String, Option<u64>)>;
 pub struct Directory {
     /// Maps entry names to inode numbers.
     pub entries: BTreeMap<String, u64>,
-    /// One record per change since the last flush: the names that changed, each with its previous
-    /// inode (`None` if the name did not exist).
+    /// One record per change since the last flush. A record lists the names that changed, each with
+    /// its previous inode number, or `None` if the name did not exist.
     undo_records: Vec<DirectoryUndoRecord>,
 }
 
@@ -103,8 +105,8 @@ impl Disks {
         self.inodes.get_mut(&inode_number).ok_or(libc::ENOENT)
     }
 
-    /// Returns an errno if the machine has a disk fault that makes this call fail. `needs_space`
-    /// says whether the call needs additional disk space.
+    /// Returns an errno if `machine` has an injected disk fault that makes the current system call
+    /// fail. `needs_space` says whether that call needs additional disk space.
     pub fn check_disk_fault(
         &self,
         machine: MachineId,
@@ -196,8 +198,8 @@ impl Disks {
         Ok(())
     }
 
-    /// Makes a directory's changes durable. Also frees the inodes that those changes unlinked,
-    /// unless they are open: a power cut can no longer restore their directory entries.
+    /// Makes a directory's changes durable. A power cut can then no longer restore the entries that
+    /// those changes removed. This therefore also frees the unlinked inodes that are not open.
     pub fn flush_dir(&mut self, dir_inode: u64) -> Result<(), i32> {
         let undo_records = std::mem::take(&mut self.directory_mut(dir_inode)?.undo_records);
         for inode in undo_records
@@ -251,7 +253,7 @@ impl Disks {
         }
     }
 
-    /// Simulates a power cut on the tree under `dir_inode`: unflushed changes may be lost.
+    /// Simulates a power cut on the tree under `dir_inode`, which may lose any unflushed change.
     pub fn simulate_power_cut(&mut self, dir_inode: u64, random: &mut Random) {
         let Ok(directory) = self.directory_mut(dir_inode) else {
             return;

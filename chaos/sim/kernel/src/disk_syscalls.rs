@@ -1,4 +1,7 @@
-//! System calls on files and directories.
+//! Simulated system calls on files and directories.
+//!
+//! Pointer arguments are passed as plain addresses (`usize`) in the caller's memory. An iovec is an
+//! (address, length) pair.
 
 use super::content::FileContent;
 use super::descriptors::{FIRST_FD, FileKind};
@@ -100,8 +103,9 @@ pub fn handle_file_syscall(
                 stat(world, inode_number, arg1)
             })
         }
-        // If its first `statx` call fails, Rust's standard library tests whether the kernel
-        // supports the call. It passes a null path, and expects `EFAULT`.
+        // When the first `statx` call of Rust's standard library fails, the library checks whether
+        // the kernel supports `statx` at all. It does so by passing a null path, and expects
+        // `EFAULT`.
         libc::SYS_statx if arg1 == 0 => to_syscall_result(Err(libc::EFAULT)),
         libc::SYS_statx => with_inode_at_path(fd, arg1, |world, inode_number| {
             statx(world, inode_number, arg4)
@@ -134,7 +138,8 @@ pub fn handle_file_syscall(
     })
 }
 
-/// Returns an errno if the current machine has a disk fault that makes this call fail.
+/// Returns an errno if the current machine has an injected disk fault that makes the current system
+/// call fail.
 fn check_disk_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
     let machine = world.current_machine();
     world
@@ -142,7 +147,8 @@ fn check_disk_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
         .check_disk_fault(machine, needs_space, &mut world.random)
 }
 
-/// Returns the inode that a descriptor refers to.
+/// Returns the number of the inode that `fd` refers to. The working directory (`AT_FDCWD`) is
+/// always the root.
 fn inode_of_fd(world: &mut World, fd: i32) -> Result<u64, i32> {
     if fd == libc::AT_FDCWD {
         return Ok(ROOT_INODE);

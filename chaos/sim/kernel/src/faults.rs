@@ -5,14 +5,14 @@ pub use super::disk::DiskFault;
 use super::with_world;
 use super::world::{MachineId, World};
 
-/// Kills a machine's processes, as SIGKILL does: all file writes are kept, even unflushed ones, and
-/// connections are closed.
+/// Kills a machine's processes, as SIGKILL does. Their connections are closed. All their file
+/// writes are kept, even unflushed ones.
 pub fn kill(machine: MachineId) {
     with_world(|world| world.kill_processes(machine));
 }
 
-/// Cuts a machine's power. `dir` is the directory that holds the machine's files; unflushed changes
-/// under it may be lost. The other ends of the machine's TCP connections are not notified.
+/// Cuts a machine's power. Unflushed changes may be lost under `dir`, which is the directory that
+/// holds the machine's files. The machine's TCP peers are not notified.
 pub fn cut_power(machine: MachineId, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
@@ -48,8 +48,8 @@ pub fn limit_bandwidth(machine: MachineId, bytes_per_second: u64) {
     with_world(|world| world.network.set_bandwidth_limit(machine, bytes_per_second));
 }
 
-/// While enabled, delays some TCP segments to and from a machine by several seconds, so that they
-/// may arrive after the sender has retried the request.
+/// Enables or disables delays of several seconds for some TCP segments to and from a machine. A
+/// delayed request may then arrive after its sender has already retried it.
 pub fn set_tcp_segments_delayed(machine: MachineId, is_delayed: bool) {
     with_world(|world| world.network.set_long_delays(machine, is_delayed));
 }
@@ -86,8 +86,8 @@ pub fn freeze(machine: MachineId, is_frozen: bool) {
     with_world(|world| world.scheduler.freeze(machine, is_frozen));
 }
 
-/// Sets a machine's wall-clock offset, and the speed of its clocks. At a speed of 1024, the clocks
-/// advance as fast as the simulation's global time.
+/// Sets the skew of a machine's wall clock, and the speed of both its wall and monotonic clocks. A
+/// speed of 1024 is normal: the clocks then advance as fast as the simulation's global time.
 pub fn set_clock(machine: MachineId, wall_offset_ns: i64, speed_per_1024: u64) {
     with_world(|world| {
         let now = world.now_ns;

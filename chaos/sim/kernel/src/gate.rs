@@ -1,14 +1,16 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
 //! While [`INTERCEPTING`] is set, the real kernel raises `SIGSYS` for each `syscall` instruction
-//! instead of executing it. This covers calls from the standard library, glibc and inline assembly,
-//! so no call can be missed. The only exception is the assembly stub below, called the gate: its
-//! calls reach the real kernel. A call that the simulation does not implement aborts the run and
-//! prints the call's number.
+//! instead of executing it. The signal handler then simulates the call. This covers calls from the
+//! standard library, glibc and inline assembly, so no call can be missed. If the simulation does
+//! not implement a call, it aborts the run and prints the call's number.
+//!
+//! The assembly stub below, called the gate, is exempt from interception. The simulator uses it to
+//! reach the real kernel.
 //!
 //! Handling a signal costs more than simulating a typical call. This module therefore also
-//! overrides the libc wrappers that the servers use most, so that those calls enter the simulation
-//! without a signal.
+//! overrides the libc wrappers that the simulated programs use most, so that those calls enter the
+//! simulation without a signal.
 
 use std::arch::global_asm;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -50,8 +52,8 @@ unsafe extern "C" {
     ) -> isize;
 }
 
-/// The dispatch selector, which the kernel reads before each system call: 0 allows the call, 1
-/// raises `SIGSYS`.
+/// The selector byte of syscall user dispatch. The real kernel reads it before each system call. It
+/// executes the call if the byte is 0, and raises `SIGSYS` if it is 1.
 static INTERCEPTING: AtomicU8 = AtomicU8::new(0);
 
 const PR_SET_SYSCALL_USER_DISPATCH: i32 = 59;

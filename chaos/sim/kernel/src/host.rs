@@ -39,9 +39,11 @@ impl CpuList {
         self.0.len().max(1)
     }
 
-    /// Pins the calling thread, and any threads or processes that it spawns afterwards, to one CPU.
-    /// `cpu_index` indexes this list and wraps around. Simulated threads run one at a time, so more
-    /// CPUs would only make each wake-up slower.
+    /// Pins the calling thread to one CPU. Threads and processes that it spawns afterwards inherit
+    /// the pinning. Simulated threads run one at a time, so more CPUs would only make each wake-up
+    /// slower.
+    ///
+    /// `cpu_index` is an index into this list, taken modulo its length.
     pub fn pin_current_thread(&self, cpu_index: usize) {
         let Some(cpu) = self.0.get(cpu_index % self.count()) else {
             return;
@@ -70,8 +72,8 @@ pub fn limit_cpu_time_and_malloc_arenas(max_cpu_time: Duration) {
     }
 }
 
-/// Returns whether tracing is enabled. To enable it, pass a regular file as descriptor 0 (standard
-/// input). The trace is written to that file.
+/// Returns whether the simulation should write a trace of its system calls. To enable the trace,
+/// pass a regular file as descriptor 0 (standard input). The trace is written to that file.
 pub fn is_tracing_enabled() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {

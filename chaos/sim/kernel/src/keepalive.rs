@@ -1,14 +1,15 @@
-//! Detects TCP peers that vanish silently, after a network link is cut or the peer's machine loses
-//! power.
+//! Simulates TCP's detection of a peer that has gone silent, because a network link was cut or the
+//! peer's machine lost power. A stream is one end of a TCP connection.
 //!
-//! As with real TCP, a connection detects a vanished peer only if it has keep-alive enabled or has
+//! As with real TCP, a stream detects a silent peer only if it has keep-alive enabled or has
 //! unacknowledged data.
 
 use super::world::{Event, MachineId, World};
 
 /// Interval between probes of a silent peer.
 const PROBE_INTERVAL_NS: u64 = 2_000_000_000;
-/// Time after which a connection to a silent peer fails. Matches the servers' `TCP_USER_TIMEOUT`.
+/// Time after which a connection to a silent peer fails. Matches the `TCP_USER_TIMEOUT` that
+/// tenfour's servers set.
 const SILENT_PEER_TIMEOUT_NS: u64 = 10_000_000_000;
 
 impl World {

@@ -1,13 +1,13 @@
 //! Lets the threads of a killed machine release process-wide locks before they stop.
 //!
-//! sled, the metadata replicas' embedded database, has a process-wide lock, and all simulated
-//! machines share one process. If a replica were killed inside sled, it would hold the lock forever
-//! and block all other replicas. A real cluster does not have this problem, because each replica is
-//! a separate process.
+//! The metadata replicas use the embedded database sled, which has a process-wide lock. All
+//! simulated machines share one process. If a replica were killed inside sled, it would hold that
+//! lock forever and block all other replicas. A real cluster does not have this problem, because
+//! each replica is a separate process.
 //!
-//! Killed threads therefore keep running until they make a system call that sled never makes.
-//! Meanwhile they cannot affect the simulation, because they belong to no machine and their
-//! descriptors are closed.
+//! A killed thread therefore keeps running until it makes a system call that sled never makes,
+//! which shows that it has left sled. Meanwhile it cannot affect the simulation, because it belongs
+//! to no machine and its descriptors are closed.
 
 use super::threads;
 use super::world::{MachineId, borrow_world};
@@ -28,9 +28,14 @@ pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usi
     }
 }
 
-/// Returns whether this system call could come from sled, in one of two situations: sled holds a
-/// lock, or one of its pool threads is starting and has not yet named itself with `prctl`. In both
-/// situations, sled waits on futexes without a timeout, so a timed wait is not from sled.
+/// Returns whether sled could make this system call at a point where its thread must not be parked.
+/// There are two such points:
+///
+/// - sled holds a lock;
+/// - a thread of sled's pool is starting, and has not yet set its name with `prctl`.
+///
+/// At both points, sled waits on futexes only without a timeout. A timed wait therefore does not
+/// count.
 fn may_come_from_sled(
     syscall_number: libc::c_long,
     [_, futex_op, _, timeout_address, ..]: [usize; 6],

@@ -1,11 +1,12 @@
-//! A simulated operating system that runs many machines in one process: threads, time, randomness,
-//! files and TCP.
+//! A simulated operating system that runs many machines in one process. It simulates threads, time,
+//! randomness, files and TCP.
 //!
-//! The servers and the standard library run on it unchanged, and cannot see the real machine. A run
-//! is fully determined by its random seed. This crate does not depend on tenfour.
+//! Programs run on it unchanged, including their standard library, and cannot see the real machine.
+//! A run is fully determined by its random seed. This crate does not depend on tenfour.
 //!
-//! The entry points are [`init`], which creates the simulated world, and [`start_process`], which
-//! runs a program on one machine.
+//! The entry points are [`init`], which starts the simulation, and [`start_process`], which runs a
+//! program on one machine. Machine 0 is reserved for the driver, the code that starts the processes
+//! and injects the faults.
 //!
 //! The module `gate` intercepts system calls, `syscalls` dispatches them, `threads` schedules the
 //! threads, and [`faults`] injects faults.
@@ -144,7 +145,7 @@ pub fn finish() -> (Duration, u64, u64) {
     })
 }
 
-/// Adds a line to the trace.
+/// Adds a line to the trace, which is the optional log of all simulated system calls.
 pub fn trace_message(text: &str) {
     with_world(|world| {
         world

@@ -1,4 +1,6 @@
 //! The network model: reachability, latency and bandwidth between machines.
+//!
+//! A link is the network path between two machines. A segment is a TCP segment.
 
 use super::random::Random;
 use super::sockets::SocketAddress;
@@ -12,8 +14,9 @@ const REMOTE_LATENCY_RANGE_NS: (u64, u64) = (30_000, 200_000);
 /// On average, one TCP segment in this many gets a latency from `LATENCY_SPIKE_RANGE_NS`.
 const SEGMENTS_PER_LATENCY_SPIKE: u64 = 200;
 const LATENCY_SPIKE_RANGE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// On the machines in `Network::machines_with_long_delays`, one segment in this many gets a latency
-/// from `LONG_DELAY_RANGE_NS`. That is long enough for the sender to time out and retry.
+/// For the machines in `Network::machines_with_long_delays`, one segment in this many gets a
+/// latency from `LONG_DELAY_RANGE_NS`. Such a delay is long enough for the sender to time out and
+/// retry.
 const SEGMENTS_PER_LONG_DELAY: u64 = 30;
 const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
@@ -31,7 +34,8 @@ pub struct Network {
     /// Bandwidth limit of each throttled machine's links, in bytes per second. Each direction is
     /// limited separately.
     bandwidth_limits: BTreeMap<MachineId, u64>,
-    /// Time until which each throttled link is busy with earlier segments, by sender and receiver.
+    /// Simulated time until which each throttled link is busy with earlier segments. Keyed by
+    /// (sender, receiver).
     busy_until_ns: BTreeMap<(MachineId, MachineId), u64>,
     port_counter: u16,
 }
@@ -144,7 +148,6 @@ impl Network {
         }
     }
 
-    /// Allocates an ephemeral port.
     pub fn allocate_ephemeral_port(&mut self) -> u16 {
         self.port_counter = (self.port_counter + 1) % 20_000;
         40_000 + self.port_counter

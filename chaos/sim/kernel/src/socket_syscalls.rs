@@ -1,4 +1,8 @@
-//! System calls on sockets. Also handles reads and writes on eventfds and on the standard streams.
+//! Simulated system calls on sockets. Also handles reads and writes on eventfds, stdin, stdout and
+//! stderr.
+//!
+//! A `Stream` is one end of a TCP connection. Pointer arguments are passed as plain addresses
+//! (`usize`) in the caller's memory. An iovec is an (address, length) pair.
 
 use super::descriptors::FileKind;
 use super::sockets::{SocketAddress, Stream};
@@ -189,7 +193,7 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
     })
 }
 
-/// Adds a simulated process's stdout or stderr output to the trace.
+/// Adds a simulated process's stdout or stderr output to the trace, which is the simulation's log.
 fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
     borrow_world(|world| {
         let (now, machine) = (world.now_ns, world.current_machine());

@@ -1,16 +1,18 @@
-//! TCP between simulated machines. Streams can be delayed, cut or reset, but their data is never
-//! corrupted.
+//! TCP between simulated machines. A connection can be delayed, interrupted or reset, but its data
+//! is never corrupted.
 //!
-//! A stream is one end of a connection. Each direction of a connection is a queue of TCP segments
-//! with arrival times. Order is preserved within a connection, but not across connections. While
-//! the network link is cut, segments stay queued, as if they were being retransmitted. A connection
-//! times out if its peer stays silent.
+//! A stream is one end of a connection. Its id is its file id in the `DescriptorTable`. Each
+//! direction of a connection is a queue of TCP segments with arrival times. Order is preserved
+//! within a connection, but not across connections. While the network link between two machines is
+//! cut, segments stay queued, as if they were being retransmitted. A connection times out if its
+//! peer stays silent.
 
 use super::descriptors::FileKind;
 use super::world::{Event, MachineId, World};
 use std::collections::VecDeque;
 
-/// Maximum bytes in flight or unread in one direction. The sender blocks at this limit.
+/// Maximum number of bytes that one end may have sent and its peer has not read yet. The sender
+/// blocks at this limit.
 const WINDOW_BYTES: usize = 1 << 20;
 /// Retransmission interval for undelivered segments.
 const RETRANSMIT_INTERVAL_NS: u64 = 100_000_000;
@@ -33,7 +35,7 @@ enum Segment {
     Fin,
     /// The peer has reset the connection, or has no record of it.
     Reset,
-    /// The server has accepted the handshake, so the client's connect is complete.
+    /// The server's SYN-ACK, which completes the client's connect.
     Connected,
 }
 
@@ -62,7 +64,7 @@ pub struct Stream {
     received_fin: bool,
     is_write_shutdown: bool,
     is_waiting_for_send_window: bool,
-    /// Simulated time at which the peer was first found to be silent, in nanoseconds.
+    /// Simulated time at which the peer was first found to be silent.
     pub(super) silent_since: Option<u64>,
 }
 
@@ -101,8 +103,8 @@ impl Stream {
         self.receive_queue_bytes + self.incoming_bytes
     }
 
-    /// Returns the `epoll` event mask. `unread_by_peer` is the number of bytes that this end has
-    /// sent and the peer has not read yet.
+    /// Returns the stream's readiness as an `epoll` event mask. `unread_by_peer` is the number of
+    /// bytes that this end has sent and the peer has not read yet.
     pub fn readiness(&self, unread_by_peer: usize) -> i32 {
         if self.is_connecting {
             return 0;
@@ -372,8 +374,8 @@ impl World {
         self.notify_watchers(stream_id);
     }
 
-    /// Resets a connection: the stream `stream_id` fails immediately, and the stream `peer_id`
-    /// fails after the segments in flight have arrived.
+    /// Resets a connection. The stream `stream_id` fails immediately. The stream `peer_id` fails
+    /// after the segments in flight have arrived.
     pub fn reset_connection(&mut self, stream_id: usize, peer_id: usize) {
         self.fail_stream(stream_id, libc::ECONNRESET);
         self.send_segment(stream_id, peer_id, Segment::Reset);

@@ -1,4 +1,6 @@
-//! Detects and suspends threads that busy-wait on memory without making system calls.
+//! Detects and suspends threads that spin, that is, busy-wait on memory without making system
+//! calls. The scheduler switches threads only at system calls, so such a thread would otherwise run
+//! forever.
 //!
 //! A timer samples the registers and the top of the stack of the running thread. The thread is
 //! spinning if a sample matches an earlier one, and the thread has made no simulated system call in
@@ -14,8 +16,8 @@ use super::world::try_borrow_world;
 
 /// Sampling interval, in CPU time.
 const SAMPLE_INTERVAL_US: i64 = 1_000;
-/// Number of words per sample. A sample holds the registers, including the instruction pointer and
-/// flags. Its last word is a digest of the top of the stack, because the stack may hold loop
+/// Number of words per sample. All but the last word hold the registers, including the instruction
+/// pointer and flags. The last word is a digest of the top of the stack, which may hold loop
 /// counters.
 const SAMPLE_WORDS: usize = 19;
 /// A sample covers `SAMPLED_STACK_BYTES` of the stack, starting `RED_ZONE_BYTES` below the stack
@@ -25,8 +27,8 @@ const SAMPLED_STACK_BYTES: usize = 1024;
 /// A thread counts as spinning once this many of its samples have matched an earlier sample.
 const SPIN_REPEAT_THRESHOLD: u32 = 3;
 /// Simulated time for which a spinning thread is first suspended. Each further suspension lasts
-/// twice as long, up to `SUSPEND_DOUBLINGS_MAX` doublings. Longer suspensions mean fewer
-/// detections, each of which costs real time.
+/// twice as long, up to `SUSPEND_DOUBLINGS_MAX` doublings. This backoff saves real time, because
+/// the thread must spin for several samples before each suspension.
 const INITIAL_SUSPEND_NS: u64 = 400_000;
 const SUSPEND_DOUBLINGS_MAX: u32 = 3;
 /// Number of samples kept. Spin loops of up to this many instructions are always detected.

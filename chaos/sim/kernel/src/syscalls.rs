@@ -1,8 +1,8 @@
 //! Dispatches each system call to the module that simulates it.
 //!
 //! Memory management calls go to the real kernel, since all machines use the process's real memory.
-//! The allocator makes these calls, so handling them must not allocate or switch threads. All other
-//! calls are simulated, and an unknown call aborts the run.
+//! These calls come from inside the memory allocator, so the code that handles them must not
+//! allocate or switch threads. All other calls are simulated. An unknown call aborts the run.
 
 use super::descriptors::FileKind;
 use super::gate::real_syscall;
@@ -13,8 +13,9 @@ use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
 const FIRST_SIMULATED_FD: i32 = super::descriptors::FIRST_FD;
 
-/// Name prefix of the pool threads of sled, the metadata replicas' embedded database. The pool is
-/// process-wide and serves all machines, so killing a machine must not kill these threads.
+/// Name prefix of the threads in sled's thread pool. sled is the metadata replicas' embedded
+/// database. Its pool is process-wide and serves all machines, so killing a machine must not kill
+/// these threads.
 const SLED_THREAD_NAME_PREFIX: &str = "sled-";
 
 /// A raw system call result: a negative value is `-errno`.
@@ -41,8 +42,9 @@ pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallRe
         | libc::SYS_memfd_create
         | libc::SYS_sigaltstack => return real_syscall(syscall_number, arguments),
         libc::SYS_exit => threads::exit_thread(),
-        // All machines share the standard library's stdout and stderr locks, and a thread holds one
-        // of them during this write. The thread must therefore not be preempted or parked here.
+        // A write to stdout or stderr. The calling thread holds the standard library's lock for
+        // that stream, and all machines share that lock. The thread must therefore not be preempted
+        // or parked here.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
             return if killed::is_current_thread_killed() {
                 errno_result(libc::EBADF)

@@ -1,9 +1,13 @@
-//! The scheduler. Simulated threads are real threads, but only one runs at a time; that thread is
-//! said to have the *turn*. The simulation's random seed determines which thread runs next.
+//! The scheduler of the simulated kernel. Simulated threads are real threads, but only one runs at
+//! a time. That thread is said to have the *turn*. The simulation's random seed determines which
+//! thread runs next.
 //!
 //! A thread yields its turn when it would block, and occasionally at other system calls. Code
 //! between two system calls is not preempted. Invariant: exactly one thread has the turn, even
 //! while a thread is starting or exiting.
+//!
+//! A thread id is the scheduler's own number for a thread. A TID is the thread's id in the real
+//! kernel.
 
 use super::gate::{self, real_syscall};
 use super::killed::DEAD_MACHINE;
@@ -38,12 +42,11 @@ struct Thread {
     is_woken: bool,
     /// Futex word, set to 1 to give this thread the turn.
     turn_futex: &'static AtomicU32,
-    /// The real kernel's id (TID) for this thread. Set when the thread first runs.
+    /// The thread's id in the real kernel. Set when the thread first runs.
     host_tid: i32,
     spin_detector: SpinDetector,
 }
 
-/// The scheduler's state.
 pub struct Scheduler {
     threads_by_id: Vec<Thread>,
     run_queue: Vec<usize>,
@@ -53,16 +56,19 @@ pub struct Scheduler {
     exiting_tid: Option<i32>,
     /// Futex wait queues, by address.
     futex_waiters: BTreeMap<usize, VecDeque<usize>>,
-    /// Futex words on which `pthread_join` waits. The real kernel clears them when a thread exits.
+    /// Addresses of the futex words on which `pthread_join` waits. The real kernel clears such a
+    /// word when the joined thread exits.
     join_futexes: Vec<usize>,
-    /// Suspended (frozen) machines, each with the ids of the threads that will become runnable when
-    /// the machine is resumed.
+    /// Machines whose threads are suspended, as if by SIGSTOP. Each maps to the ids of the threads
+    /// that will become runnable when the machine is resumed.
     frozen_machines: BTreeMap<MachineId, Vec<usize>>,
 }
 
-/// TID of the real thread that has the turn, or 0 while a thread is starting. The spin detector's
-/// signal handler reads it. That handler may run on a thread that does not have the turn, and so
-/// must not access `World`. The value is therefore kept outside `World`.
+/// TID of the real thread that has the turn, or 0 while a thread is starting.
+///
+/// This is a static, rather than part of the simulation's state (`World`), because the signal
+/// handler in `spin` reads it. That handler may run on a thread that does not have the turn, and
+/// such a thread must not access `World`.
 static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
@@ -101,12 +107,10 @@ impl Scheduler {
         turn_futex
     }
 
-    /// Returns the current thread's machine.
     pub fn current_machine(&self) -> MachineId {
         self.threads_by_id[self.current_thread_id].machine
     }
 
-    /// Returns the current thread's spin detector.
     pub fn current_spin_detector(&mut self) -> &mut SpinDetector {
         &mut self.threads_by_id[self.current_thread_id].spin_detector
     }
@@ -121,7 +125,8 @@ impl Scheduler {
         self.current_thread_id
     }
 
-    /// Moves the current thread to `current_machine`. Threads that it spawns inherit the machine.
+    /// Moves the current thread to `machine`. Threads that it spawns afterwards belong to that
+    /// machine too.
     pub fn move_current_to(&mut self, machine: MachineId) {
         self.threads_by_id[self.current_thread_id].machine = machine;
     }
@@ -159,8 +164,9 @@ impl Scheduler {
         woken_count
     }
 
-    /// Queues the current thread on the futex word at `address`. `is_join` marks a wait in
-    /// `pthread_join`. For such a wait, the real kernel clears the word, not a simulated thread.
+    /// Queues the current thread on the futex word at `address`. Set `is_join` for a wait in
+    /// `pthread_join`. The real kernel clears that word when the joined thread exits, so no
+    /// simulated call would wake the waiter.
     pub fn add_futex_waiter(&mut self, address: usize, is_join: bool) {
         self.futex_waiters
             .entry(address)

@@ -1,5 +1,6 @@
-//! The trace of a run. It consists of a digest of all steps (simulated system calls), and an
-//! optional text log. Comparing the digests of two runs checks that they are deterministic.
+//! The trace of a simulation run. It consists of a digest of all simulated system calls, and an
+//! optional text log. Two runs with the same seed must have the same digest; otherwise the
+//! simulation is not deterministic.
 //!
 //! Logging neither allocates nor calls into the simulated system, so enabling it does not change
 //! the run.
@@ -8,8 +9,8 @@ use super::gate::real_syscall;
 use std::fmt::Write;
 
 /// The text log is written to descriptor 0 (standard input), which the parent process opens for
-/// writing. The log's path is not passed as an argument, because its length would change this
-/// process's memory layout, and with it the run.
+/// writing. Passing the log's path as an argument would not work. The path's length would shift
+/// this process's memory layout, and that would change the run.
 pub const TRACE_FD: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;
@@ -32,7 +33,8 @@ impl Trace {
         }
     }
 
-    /// Adds a step to the digest.
+    /// Adds one system call to the digest. The fields are its time, thread id, call number and
+    /// result.
     pub fn record_step(&mut self, step_fields: [u64; 4]) {
         self.step_count += 1;
         for word in step_fields {
@@ -90,7 +92,6 @@ impl Trace {
         self.log_buffer.clear();
     }
 
-    /// Returns the number of steps and their digest.
     pub fn step_count_and_digest(&self) -> (u64, u64) {
         (self.step_count, self.digest)
     }

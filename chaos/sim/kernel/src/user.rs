@@ -1,8 +1,9 @@
-//! Access to the memory that system call arguments point to.
+//! Access to the memory that system call arguments point to, like Linux's `copy_from_user` and
+//! `copy_to_user`.
 //!
-//! The system calls come from the standard library and other crates, which pass the same valid
-//! pointers as they would to the real kernel. Only one thread runs at a time, so nothing else
-//! accesses the borrowed memory.
+//! The addresses are not checked. The system calls come from the standard library and other crates,
+//! which pass the same valid pointers as they would to the real kernel. Only one thread runs at a
+//! time, so nothing else accesses the borrowed memory.
 
 use std::ffi::CStr;
 

@@ -1,6 +1,6 @@
 //! The simulation's global state (`World`), and access to it.
 //!
-//! Only one thread runs at a time, so no lock is needed; [`borrow_world`] asserts that the state is
+//! Only one thread runs at a time, so no lock is needed. [`borrow_world`] asserts that the state is
 //! not borrowed twice.
 
 use super::descriptors::DescriptorTable;
@@ -13,7 +13,8 @@ use std::cell::UnsafeCell;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The number of a simulated machine. Machine 0 runs the simulation driver.
+/// The number of a simulated machine. Machine 0 runs the driver, which starts the other machines'
+/// processes and injects the faults.
 pub type MachineId = usize;
 
 /// The complete state of the simulation.
@@ -39,7 +40,7 @@ pub struct World {
 pub enum Event {
     /// A thread's wait times out. Ignored if that wait has already ended.
     Timeout { thread_id: usize, wait_id: u64 },
-    /// The next TCP segment arrives at a stream socket.
+    /// The next TCP segment arrives at a stream, which is one end of a TCP connection.
     SegmentArrival { stream_id: usize },
     /// A connecting stream's SYN arrives at the server.
     Connect { stream_id: usize, retry_count: u32 },
@@ -132,12 +133,10 @@ impl World {
             .insert((time_ns.max(self.now_ns), self.last_event_sequence), event);
     }
 
-    /// Returns the current thread's machine.
     pub fn current_machine(&self) -> MachineId {
         self.scheduler.current_machine()
     }
 
-    /// Returns the current machine's clock.
     pub fn current_clock(&self) -> Clock {
         self.clocks
             .get(&self.current_machine())

@@ -1,5 +1,6 @@
-//! Batch requests of the workload. Each item of a batch is recorded as a separate operation, with
-//! the batch's start and end times. The history checkers thus treat it like a single request.
+//! Batch requests of the workload, which read or write several objects at once. Each item of a
+//! batch is recorded as a separate operation, with the batch's start and end times. The history
+//! checkers thus treat each item as an ordinary request.
 
 use super::{
     COLD_KEY_COUNT, HOT_KEY_COUNT, OPERATION_TIMEOUT, WRITE_ONCE_KEY_COUNT, WorkloadClient,
@@ -12,13 +13,15 @@ use tenfour_client::native::{GetItem, Range};
 use tokio::time::timeout;
 
 const BATCH_KEYS_MAX: usize = 6;
-/// Each object in a PUT batch gets one of these size limits at random. Most objects are small
-/// enough to travel in the batch request; the SDK sends the few larger ones as separate PUTs.
+/// Each object in a PUT batch gets one of these size limits, in bytes, at random. Most objects are
+/// small enough to be sent inside the batch request. The client library sends the few larger ones
+/// as separate PUTs.
 const OBJECT_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
 const TIMEOUT_REASON: &str = "the batch request timed out";
 
 impl WorkloadClient {
-    /// Chooses distinct random keys. Each entry of `prefixes_and_key_counts` is (prefix, number of keys under it).
+    /// Chooses up to `BATCH_KEYS_MAX` distinct random keys. Each entry of `prefixes_and_key_counts`
+    /// holds a key prefix and the number of keys under it.
     fn choose_keys(&mut self, prefixes_and_key_counts: &[(&str, u32)]) -> BTreeSet<String> {
         let draw_count = self.rng.random_range(2..=BATCH_KEYS_MAX);
         let choose_key = |_| {

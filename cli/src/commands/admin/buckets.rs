@@ -25,7 +25,8 @@ pub enum BucketCommand {
         /// Bucket name.
         #[arg(value_parser = BucketName::new)]
         name: BucketName,
-        /// Owner: the name or an access key of a user who can own buckets [default: root].
+        /// Name or access key of the user who will own the bucket. IAM users cannot own buckets
+        /// [default: root].
         #[arg(long, value_name = "USER")]
         owner: Option<String>,
     },
@@ -85,8 +86,8 @@ pub(crate) async fn create_bucket(
     .await
     .map_err(rejection_to_error)?;
     let (name, owner_credentials, created_ms) = (name.clone(), owner_id, now_ms());
-    // Use `CreateBucket` when there are no settings, because `CreateBucketWithSettings` requires a
-    // higher cluster feature level.
+    // Use `CreateBucket` when the settings are the defaults. Clusters at an older feature level
+    // (protocol version) reject `CreateBucketWithSettings`.
     let command = match settings == BucketSettings::default() {
         true => ClusterCommand::CreateBucket {
             name,

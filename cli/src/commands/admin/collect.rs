@@ -9,8 +9,8 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 /// Subcommands of `tenfour admin collect`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum CollectCommand {
-    /// Resume garbage collection after the metadata was restored or rolled back. From then on,
-    /// shards that the metadata does not reference are deleted.
+    /// Resume garbage collection, which stops when the metadata is restored or rolled back. The
+    /// nodes then delete every shard that the current metadata does not reference.
     Resume,
 }
 

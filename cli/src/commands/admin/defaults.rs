@@ -8,8 +8,8 @@ use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// Maximum number of attempts to update the defaults. The defaults are stored with the IAM
-/// documents, so an attempt fails if users or policies change concurrently.
+/// Maximum number of attempts to update the defaults. They share one revision number with the IAM
+/// users and policies, so an attempt fails if any of those changes concurrently.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The value of an option that is either on or off.
@@ -38,7 +38,7 @@ fn parse_ownership(name: &str) -> Result<Ownership> {
     Ownership::from_name(name).ok_or_else(|| anyhow::Error::msg(message))
 }
 
-/// Applies the given options, and prints all defaults.
+/// Changes the defaults that `arguments` specifies, and then prints all defaults.
 pub(super) async fn run(session: &Session, arguments: DefaultsArguments) -> Result<()> {
     let metadata = session.metadata().await?;
     for _ in 0..ATTEMPTS_MAX {

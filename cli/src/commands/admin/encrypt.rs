@@ -27,7 +27,7 @@ pub struct EncryptArguments {
     /// Encrypt only objects whose keys sort after KEY. Use this to resume an earlier run.
     #[arg(long, value_name = "KEY")]
     after: Option<String>,
-    /// Rate limit in bytes per second [default: unlimited].
+    /// Maximum rate of encryption, in bytes per second [default: unlimited].
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<ByteSize>,
     /// Transport to the nodes: auto, verbs, shm or tcp.

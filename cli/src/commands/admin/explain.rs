@@ -22,8 +22,8 @@ pub struct ExplainArguments {
     #[arg(long, value_name = "ARN")]
     resource: String,
     /// Condition keys of the simulated request, such as aws:SourceIp=10.0.0.1 or
-    /// s3:ExistingObjectTag/team=red. The request time is always the current time. The source
-    /// address defaults to 127.0.0.1.
+    /// s3:ExistingObjectTag/team=red. The source address defaults to 127.0.0.1. The request time
+    /// cannot be set, and is always the current time.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     context: Vec<(String, String)>,
 }

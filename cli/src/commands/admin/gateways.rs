@@ -1,12 +1,12 @@
 //! `tenfour admin gateway`: lists gateways, and ends the leases of gateways that are permanently
 //! gone.
 //!
-//! Each gateway holds a lease from the metadata service. While the lease exists, deleted data that
-//! the gateway might still be reading is not reclaimed, even if the gateway is unresponsive. The
-//! metadata service ends an unresponsive gateway's lease after `gateway_out_after_ms`. The `forget`
-//! subcommand ends the lease immediately.
+//! Each gateway holds a lease from the metadata service. While the lease exists, garbage collection
+//! keeps any deleted data that the gateway might still be reading. That applies even if the gateway
+//! is unresponsive. The metadata service ends an unresponsive gateway's lease after
+//! `gateway_out_after_ms`. The `forget` subcommand ends the lease immediately.
 //!
-//! Ending a lease is safe even if the gateway is alive: its writes under the old lease are
+//! Ending a lease is safe even if the gateway is alive. Its writes under the old lease are
 //! rejected, and it acquires a new lease.
 
 use super::commit_cluster_command;
@@ -23,8 +23,9 @@ use tenfour_report::units::format_elapsed;
 pub enum GatewayCommand {
     /// List the registered gateways, their state, and the time since each one's last heartbeat.
     List,
-    /// End the lease of a gateway that will not restart under the same name. As long as the lease
-    /// exists, deleted data that the gateway might still read cannot be garbage collected.
+    /// End the lease of a gateway that will not restart under the same name. A gateway's lease
+    /// keeps garbage collection from reclaiming deleted data that the gateway might still be
+    /// reading.
     Forget {
         /// Gateway name, as shown by `list`.
         name: String,

@@ -1,4 +1,5 @@
-//! `tenfour admin node list`, `disk list` and `replica list`.
+//! Implements `tenfour admin node list`, `tenfour admin disk list` and `tenfour admin replica
+//! list`.
 
 use crate::commands::hosts::HostNames;
 use crate::commands::session::{Session, noteln};
@@ -47,15 +48,16 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
                 "capacity_bytes": disk["capacity_bytes"], "shards": disk["shards"], "directory": disk["folder"], "problem": disk["why"],
             })
         };
-        // Omit lost disks that have been replaced. A node no longer reports the health of a disk
-        // that has been replaced.
+        // Omit lost disks that have been replaced. They are recognizable because their node no
+        // longer reports their health.
         let is_current = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
         let node_disks: Vec<Value> = node_disks
             .iter()
             .filter(is_current)
             .map(disk_json)
             .collect();
-        // If the node has reported no sizes, the sum is `None` (unknown) instead of zero.
+        // If the node has reported no sizes, the sum is `None`, so that it shows as unknown instead
+        // of zero.
         let sum_disk_field = |field_name: &str| {
             node_disks
                 .iter()
@@ -168,8 +170,9 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
             .replicas
             .iter()
             .find(|(_, replica)| replica.replica_id == id);
-        // `status.unreachable` lists addresses without replica ids. An address can therefore be
-        // matched to a replica only if exactly one replica and exactly one address did not respond.
+        // `status.unreachable_addresses` does not say which replica has which address. So an
+        // address can be matched only if exactly one replica and exactly one address did not
+        // respond.
         let unreachable_address = status
             .unreachable_addresses
             .first()

@@ -26,14 +26,13 @@ pub struct KeyUsageArguments {
     bucket: Option<String>,
 }
 
-/// Totals for one combination of bucket, encryption mode and encryption key. `objects` counts only
-/// current versions.
+/// Totals for one combination of bucket, encryption mode and encryption key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct KeyUsage {
     bucket: String,
     /// `SSE-S3`, `SSE-KMS`, `SSE-C` or `none`.
     encryption: &'static str,
-    /// Key id for SSE-S3 and SSE-KMS; `None` for SSE-C and unencrypted objects.
+    /// Set for SSE-S3 and SSE-KMS. `None` for SSE-C and unencrypted objects.
     key: Option<String>,
     objects: u64,
     noncurrent_versions: u64,

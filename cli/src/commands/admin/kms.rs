@@ -1,4 +1,5 @@
 //! `tenfour admin kms`: manages the cluster's encryption keys, and checks external key services.
+//! The keys are stored in the cluster's keyring, encrypted (sealed) with a master key.
 
 use super::key_usage::{self, KeyUsageArguments};
 use crate::commands::session::{Session, noteln, outln};
@@ -22,11 +23,11 @@ use tenfour_report::units::{Period, format_age_since};
 /// Default waiting period before a key is deleted, the same as in AWS KMS.
 const DEFAULT_DELETION_DELAY: Period = Period(Duration::from_hours(30 * 24));
 
-/// Options that locate the master keys, which encrypt (seal) the cluster's encryption keys.
+/// Options that locate the master keys. A master key encrypts the cluster's encryption keys.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MasterKeyArguments {
-    /// File with the master keys [default: the file in the cluster's directory, or the one named in
-    /// the gateway configuration given by --config].
+    /// File with the master keys [default: the file in the cluster's directory, or the file named
+    /// in the --config gateway configuration].
     #[arg(long, value_name = "FILE")]
     master_key_file: Option<PathBuf>,
 }
@@ -36,8 +37,8 @@ pub struct MasterKeyArguments {
 pub enum KmsCommand {
     /// List the cluster's keys, and the buckets that use each one as their default key.
     List(MasterKeyArguments),
-    /// Count the objects in each bucket by encryption key. Unencrypted objects are counted too.
-    /// Scans all versions; uploads in progress are not counted.
+    /// Count the objects in each bucket by encryption key, including unencrypted objects. Scans all
+    /// object versions. Uploads in progress are not counted.
     Usage(KeyUsageArguments),
     /// Check that the master keys can decrypt the cluster's encryption keys, and that the
     /// configured external key services respond. Exits with status 1 if a check fails.
@@ -96,7 +97,7 @@ pub enum KmsCommand {
         /// Key id.
         id: String,
         /// Waiting period, measured by the cluster's clock. During this period the key cannot be
-        /// used, and `cancel-deletion` can still save it.
+        /// used, but `cancel-deletion` can still restore it.
         #[arg(long, value_name = "TIME", default_value_t = DEFAULT_DELETION_DELAY)]
         wait: Period,
         /// Repeat the key id to skip the confirmation prompt.
@@ -389,8 +390,7 @@ async fn schedule_key_deletion(
 }
 
 /// Re-encrypts (reseals) all keys with the newest master key. Afterwards, a gateway that lacks that
-/// master key cannot use any encryption key. This command cannot verify that every gateway has the
-/// master key.
+/// master key cannot use any encryption key. This function cannot check that every gateway has it.
 async fn reseal_all_keys(session: &Session, master_keys: &MasterKeys) -> Result<()> {
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)

@@ -1,10 +1,11 @@
-//! `tenfour admin lay-groups`: creates the placement groups of a new cluster.
+//! `tenfour admin lay-groups`: creates the placement groups of a new cluster. A placement group is
+//! a list of disks that hold the shards of a stripe.
 //!
 //! The groups span the nodes that have registered so far. Nodes that register later hold no data
 //! until an operator admits them.
 //!
-//! A shared `cluster.toml` is one configuration file that describes all hosts. With such a file,
-//! the command first waits for every listed node to register.
+//! A cluster may have a shared `cluster.toml`, which is one configuration file that describes all
+//! hosts. In that case, the command first waits for every node in the file to register.
 
 use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Result, bail};
@@ -24,9 +25,8 @@ use tokio::time::{Instant, sleep};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates `requested_count` placement groups. If it is `None`, creates the recommended number for
-/// the registered disks. With a shared `cluster.toml`, the command also succeeds if the groups
-/// already exist.
+/// Creates `requested_count` placement groups. The default is the recommended number for the
+/// registered disks.
 pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> {
     let configured_nodes = session
         .config_path()
@@ -86,9 +86,9 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
                 "{group_count} placement groups over {disk_count} disks on {node_count} nodes"
             );
         }
-        // With a shared `cluster.toml`, deployment jobs may rerun this command, so it succeeds if
-        // the groups already exist. Without such a file it fails, because existing scripts rely on
-        // that failure.
+        // With a shared `cluster.toml`, deployment jobs may rerun this command, so existing groups
+        // are not an error. Without such a file they remain an error, because existing scripts rely
+        // on that.
         Err(ClusterRejection::PlacementGroupsExist) if !configured_nodes.is_empty() => {
             outln!(session, "placement groups already exist: {group_count}");
         }

@@ -1,6 +1,8 @@
 //! `tenfour admin level`: shows or raises the cluster's feature level, and lists the processes that
-//! an upgrade is waiting for. The feature level determines which features are enabled, and cannot
-//! exceed what every process supports.
+//! an upgrade is waiting for.
+//!
+//! The feature level determines which features are enabled. It can rise only as far as the oldest
+//! running process supports.
 
 use crate::commands::session::{Session, outln};
 use anyhow::Result;
@@ -11,7 +13,7 @@ use tenfour_report::level::to_text;
 #[derive(clap::Args, Clone, Debug)]
 pub struct LevelArguments {
     /// Raise the feature level now, to the highest level that all processes support. Without this
-    /// flag, the level rises automatically one minute after the last process with an older version
+    /// flag, the level rises automatically one minute after the last process of an older version
     /// has stopped.
     #[arg(long)]
     raise: bool,

@@ -87,15 +87,14 @@ pub enum AdminCommand {
     Quota(QuotaCommand),
     /// Show how many objects and bytes each bucket holds.
     Usage(UsageArguments),
-    /// List, add, drain, replace and remove nodes, or return a node to service after it was marked
-    /// out because of a long outage.
+    /// List, add, drain, replace and remove nodes, or return a node to service after a long outage.
     #[command(subcommand)]
     Node(NodeCommand),
     /// List disks.
     #[command(subcommand)]
     Disk(inventory::DiskCommand),
-    /// List gateways, or end the lease of a permanently stopped gateway so that deleted data can be
-    /// reclaimed.
+    /// List gateways, or forget a permanently stopped one, so that the deleted data it might have
+    /// been reading can be reclaimed.
     #[command(subcommand)]
     Gateway(GatewayCommand),
     /// Create, rotate, disable and delete the cluster's encryption keys, and change the master key.
@@ -112,8 +111,8 @@ pub enum AdminCommand {
     Collect(CollectCommand),
     /// Show or change how fast shards move when the cluster grows or shrinks.
     Rebalance {
-        /// Maximum number of placement group slots that move concurrently. A slot is one shard
-        /// position of a placement group.
+        /// Maximum number of slots that move concurrently. Shards move in units of slots: a slot
+        /// holds one shard of every stripe in a placement group.
         #[arg(long, value_name = "N", conflicts_with_all = ["pause", "resume"])]
         slots: Option<u32>,
         /// Maximum rate at which each node reads shards to move them, in bytes per second.
@@ -127,32 +126,33 @@ pub enum AdminCommand {
         #[arg(long)]
         resume: bool,
     },
-    /// Create the placement groups of a new multi-machine cluster. Needed only once. With a shared
-    /// cluster.toml, first waits for every node that the file lists.
+    /// Create the placement groups of a new multi-machine cluster. Needed only once. If one
+    /// cluster.toml describes all hosts, first waits for every node in that file to register.
     #[command(name = "lay-groups")]
     CreatePlacementGroups {
         /// Number of placement groups [default: based on the number of disks].
         #[arg(long)]
         count: Option<u32>,
     },
-    /// Show the metadata groups, or split one that has grown too large, while the cluster stays
-    /// online.
+    /// Show the Raft groups that hold the metadata, or split one that has grown too large. The
+    /// cluster stays online.
     SplitGroup(SplitGroupArguments),
-    /// Show which replicas host each metadata group, or move a group to another replica, while the
+    /// Show which replicas host each metadata group, or move a group to another replica. The
     /// cluster stays online.
     MoveGroup(MoveGroupArguments),
     /// Show how many data and parity shards the stripes have, or set how many node losses a small
     /// cluster survives.
     ///
-    /// A small cluster uses narrower stripes: three nodes write 8+4 instead of 10+4. In the
-    /// background, gateways rewrite objects that are stored in wider stripes. They do so only while
-    /// all nodes are up and a fifth of the space is free.
+    /// A small cluster writes stripes with fewer shards. For example, three nodes write 8+4 instead
+    /// of 10+4. In the background, gateways rewrite objects that are stored in wider stripes. They
+    /// do so only while all nodes are up and a fifth of the space is free.
     ///
-    /// The old stripes can be freed only after the next metadata backup, and appear in the counts
-    /// until then. Nothing is therefore rewritten if automatic metadata backups are disabled.
+    /// An old stripe can be freed only after the next metadata backup, and is included in the
+    /// counts until then. If automatic metadata backups are disabled, nothing is rewritten, because
+    /// the old stripes would not be freed.
     ///
-    /// Gateways cannot rewrite objects that are encrypted with a client's key (SSE-C). Their owners
-    /// must copy them.
+    /// Gateways cannot rewrite objects that are encrypted with a client's key (SSE-C). To rewrite
+    /// such an object, its owner must copy it.
     Stripes(stripes::StripesArguments),
     /// Show the cluster's feature level and the processes that an upgrade is waiting for, or raise
     /// the level.

@@ -1,7 +1,8 @@
-//! `tenfour admin move-group`: shows which replicas (metadata server processes) host each metadata
-//! group (a Raft group), and moves groups between replicas while the cluster stays online.
+//! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups
+//! between replicas while the cluster stays online.
 //!
-//! Group 0, the cluster configuration group, runs on every replica and cannot be moved.
+//! A metadata group is a Raft group, and a replica is a metadata server process. Group 0 holds the
+//! cluster configuration. It runs on every replica and cannot be moved.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};
@@ -20,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Options of `tenfour admin move-group`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MoveGroupArguments {
-    /// Number of the metadata group to move, 1 or higher. If omitted, shows the replicas of all
-    /// groups.
+    /// Number of the metadata group to move, 1 or higher. If omitted, the command shows the
+    /// replicas of all groups.
     #[arg(requires_all = ["from", "to"])]
     group: Option<u16>,
     /// Id of the replica to move the group from. That replica does not have to be running.

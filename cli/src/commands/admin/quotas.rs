@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of attempts to update a user's quota. An attempt fails if users or policies
 /// change at the same time.
 const ATTEMPTS_MAX: usize = 10;
-/// Maximum time to wait for the metadata groups to count the existing objects and bytes for the
-/// first time. This is enough for a new, empty cluster, but not for a large one that has just been
-/// upgraded.
+/// Maximum time to wait for the initial usage count, in which the metadata service counts the
+/// existing objects and bytes. This is enough for a new, empty cluster, but not for a large one
+/// that has just been upgraded.
 const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,8 @@ pub struct QuotaSubject {
     /// Bucket that the quota applies to.
     #[arg(long, value_name = "NAME", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
-    /// Name or access key of the user that the quota applies to, across all buckets that it owns.
+    /// Name or access key of a user. The quota applies to the total of all buckets that the user
+    /// owns.
     #[arg(long, value_name = "USER")]
     user: Option<String>,
 }
@@ -137,8 +138,9 @@ async fn change_quota(
     }
 }
 
-/// Changes a bucket's quota. Each metadata group holds part of the bucket's objects, and enforces a
-/// share of the quota. The quota is in effect once every group has received its share.
+/// Changes a bucket's quota. The bucket's objects are spread over several Raft groups (metadata
+/// groups), and each enforces a share of the quota. The quota is in effect once every group has
+/// received its share.
 async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,
@@ -246,8 +248,8 @@ fn find_bucket<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> 
 const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
      minutes";
 
-/// Returns the usage of all buckets, or only of `bucket`. In a new cluster, first waits until the
-/// metadata groups have finished their initial usage count.
+/// Returns the usage of all buckets, or only of `bucket`. Waits up to `USAGE_COUNT_TIMEOUT` for the
+/// initial usage count to finish.
 async fn fetch_usage(
     metadata: &Metadata,
     config: &Arc<Config>,

@@ -10,7 +10,7 @@ use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
 /// Applies the given rate limits, if any, and prints the limits now in effect. `max_slots` limits
-/// how many slots move at once; a slot is one shard position of a placement group.
+/// how many slots move at once. A slot holds one shard of every stripe in a placement group.
 pub(super) async fn set_and_show_limits(
     session: &Session,
     max_slots: Option<u32>,

@@ -1,9 +1,10 @@
-//! `tenfour admin replica`: adds, replaces and removes metadata replicas (the server processes that
-//! host the metadata Raft groups).
+//! `tenfour admin replica`: adds, replaces and removes metadata replicas. A replica is a server
+//! process that hosts the metadata's Raft groups. Group 0 holds the cluster configuration, and the
+//! other groups hold object metadata.
 //!
 //! A new replica catches up as a learner before it votes. In a replacement, a single membership
-//! change promotes the new replica and removes the old one. Fault tolerance is therefore always
-//! that of either the old or the new membership. Every command can be rerun after an interruption.
+//! change promotes the new replica and removes the old one. So fault tolerance never drops below
+//! that of the old or the new membership. Every command can be rerun after an interruption.
 
 use super::move_group;
 use crate::commands::session::{Session, outln};
@@ -17,13 +18,13 @@ use tenfour_types::{HostPort, Level, MetaGroupId};
 pub enum ReplicaCommand {
     /// List the replicas, with their addresses and roles.
     List,
-    /// Add a replica. Start it first, with an empty directory and an `id` that has never been used.
+    /// Add a replica. Start it first, with an empty directory and a never-used `id` in its
+    /// configuration.
     Add {
         /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// Add a replica that does not vote in group 0 (the cluster configuration group), and hosts
-        /// only the metadata groups that are moved to it. Such replicas add capacity, but not fault
-        /// tolerance.
+        /// Add the replica only for capacity, not for fault tolerance. It hosts only the metadata
+        /// groups that are moved to it, and does not vote on the cluster configuration (group 0).
         #[arg(long)]
         learner: bool,
     },
@@ -93,9 +94,9 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| unreachable_replica_message(&address))?;
-            // Accept a learner as the old replica: after a restore, a replica is a learner until it
-            // has rejoined. If the new replica is already a voter, this may be a rerun after an
-            // interruption. The old replica may then have left already, so skip the check.
+            // The old replica may be a learner, as it is after a restore until it has rejoined. It
+            // may also be gone already, if this is a rerun of an interrupted replacement. In that
+            // case the new replica is a voter.
             if !is_member(&status, old_replica_id) && !voters.contains(&new_replica_id) {
                 bail!("{}", unknown_replica_message(old_replica_id, &voters));
             }
@@ -104,9 +105,10 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .copied()
                 .filter(|voter| *voter != old_replica_id);
             let new_voters: BTreeSet<u64> = remaining_voters.chain([new_replica_id]).collect();
-            // Reject a replacement by an existing voter if it would lower fault tolerance. Compare
-            // tolerances instead of voter counts: an interrupted replacement leaves both replicas
-            // voting, so its rerun lowers the count but must be allowed.
+            // If the new replica is already a voter, the replacement only removes a voter. Reject
+            // that if it would lower fault tolerance. Voter counts are the wrong test: an
+            // interrupted replacement leaves both replicas voting, so a valid rerun lowers the
+            // count.
             if new_replica_id == old_replica_id
                 || tolerated_failures_for_voter_count(new_voters.len())
                     < tolerated_failures_for_voter_count(voters.len())
@@ -224,8 +226,7 @@ fn unknown_replica_message(replica_id: u64, voter_ids: &BTreeSet<u64>) -> String
     )
 }
 
-/// Returns the voters of group 0 (the cluster configuration group), to which every membership
-/// change is applied first.
+/// Returns the voters of group 0. Every membership change is applied to that group first.
 fn cluster_group_voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
     let group = status
         .group_status(MetaGroupId(0))
@@ -241,9 +242,9 @@ fn is_member(status: &MetadataStatus, replica_id: u64) -> bool {
         .any(|group| group.voters.contains(&replica_id) || group.learners.contains(&replica_id))
 }
 
-/// Fails if the cluster is at feature level 1 and a replica other than `replica_id` is a learner. At
-/// that level, changing the voters removes all other learners. One of them could be a replica that
-/// is rejoining after losing its data.
+/// Fails if a replica other than `replica_id` is a learner, but only at feature level 1 (the oldest
+/// protocol version). At that level, changing the voters removes all other learners. One of them
+/// could be a replica that is rejoining after losing its data.
 fn check_no_other_learner(
     metadata: &Metadata,
     status: &MetadataStatus,
@@ -267,8 +268,8 @@ fn tolerated_failures_for_voter_count(voter_count: usize) -> usize {
     voter_count.saturating_sub(1) / 2
 }
 
-/// Returns how many further failures are tolerated once `replica_id` no longer votes, or `None` if the
-/// remaining voters have no live majority.
+/// Returns how many further replica failures would be tolerated if `replica_id` stopped being a
+/// voter. Returns `None` if the remaining voters would have no live majority.
 fn tolerated_failures_without(status: &MetadataStatus, replica_id: u64) -> Option<usize> {
     let mut status_after = status.clone();
     for group in status_after

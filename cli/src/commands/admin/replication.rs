@@ -1,5 +1,5 @@
-//! `tenfour admin replication`: shows the bucket replication queues, and requeues object versions
-//! for replication.
+//! `tenfour admin replication`: shows the queues of object versions that S3 bucket replication has
+//! yet to copy, and requeues versions.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
@@ -132,7 +132,8 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
     Ok(())
 }
 
-/// Pages through a bucket's failed replication tasks, one metadata group after another.
+/// Pages through a bucket's failed replication tasks. The tasks are spread over the Raft groups
+/// that hold object metadata, which are read one after another.
 struct FailedTaskPager<'a> {
     metadata: &'a Metadata,
     bucket_id: BucketId,
@@ -209,7 +210,7 @@ async fn list_failures(
     Ok(())
 }
 
-/// Returns the number of versions that were queued.
+/// Requeues every version that failed to replicate, and returns how many there were.
 async fn retry_failed_versions(metadata: &Metadata, bucket_id: BucketId) -> Result<u64> {
     let (mut queued_count, mut pages) = (0, FailedTaskPager::new(metadata, bucket_id));
     while let Some(tasks) = pages.next_page().await? {

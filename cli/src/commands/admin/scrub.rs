@@ -1,7 +1,7 @@
 //! `tenfour admin scrub`: makes every node verify all its shards now.
 //!
-//! The request is stored in the cluster configuration group (group 0), so it survives a leader
-//! change. A node that is down starts its scrub when it comes back up.
+//! The request is stored in the Raft group that holds the cluster configuration, so it survives a
+//! leader change. A node that is down starts its scrub when it comes back up.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
@@ -19,8 +19,8 @@ use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Stop waiting for repairs if the number of bad (damaged, unreadable or missing) shards has not
-/// decreased for this long.
+/// The command stops waiting for repairs if the number of bad shards has not decreased for this
+/// long. A shard is bad if it is damaged, unreadable or missing.
 const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a scrub on all nodes. If `should_wait` is set, waits for the scrub and the resulting

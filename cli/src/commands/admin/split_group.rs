@@ -1,5 +1,8 @@
-//! `tenfour admin split-group`: splits a metadata group (a Raft group that holds part of the object
-//! metadata) in two, while the cluster stays online.
+//! `tenfour admin split-group`: splits a metadata group in two, while the cluster stays online.
+//!
+//! A metadata group is a Raft group that holds part of the object metadata. Object keys are hashed
+//! into key slots, and each slot belongs to one group. A split moves half the slots of a group (the
+//! parent) to a new group (the child).
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, noteln, outln};
@@ -172,8 +175,9 @@ async fn wait_for_split(
     Ok(())
 }
 
-/// Fails unless an ended split created `child`. After a cancellation, the split of another group
-/// can reuse the child's number, so the parent must match too.
+/// Fails unless the history shows that a split of `parent` created `child`. Checking for the child
+/// alone is not enough. After a cancellation, the split of another group can reuse the child's
+/// number.
 fn ensure_not_cancelled(
     history: &SplitHistory,
     parent: MetaGroupId,

@@ -17,14 +17,15 @@ const TOKEN_ID_HEX_DIGITS: usize = 16;
 /// Subcommands of `tenfour admin token`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
-    /// Create a token and print it. Keep it secret: any machine that joins with it receives the
-    /// cluster key. When run through a gateway, this command requires root's access key.
+    /// Create a token and print it. Keep it secret: any machine that joins with it receives the key
+    /// that authenticates the cluster's processes. When run through a gateway, this command
+    /// requires root's access key.
     Create {
         /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = DEFAULT_LIFETIME)]
         lifetime: Period,
-        /// Roles that machines joining with the token may run. Only machines that run a gateway
-        /// receive the master key.
+        /// Roles that a machine may run after joining with the token. Only machines that run a
+        /// gateway receive the master key for encrypted objects.
         #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES, default_values = ROLES)]
         roles: Vec<String>,
     },
@@ -43,8 +44,8 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
         TokenCommand::Create {
             lifetime, roles, ..
         } => {
-            // A token gives access to the cluster key, and whoever holds that key can bypass every
-            // policy. A policy must therefore never be able to grant the right to create a token.
+            // Check for root instead of a policy action. A token gives access to the cluster key,
+            // and whoever holds that key can bypass every policy.
             if !session.caller_permissions().is_root {
                 bail!("only root may create a join token; use root's own access key");
             }

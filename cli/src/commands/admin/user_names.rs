@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::iam_directory;
 
-/// If `name_or_key` is an access key, returns that key. Otherwise returns all keys of the user with
-/// that name. A deleted key can remain on record as the id under which its user owns buckets. Such
-/// keys are included only if the user has no others.
+/// If `name_or_key` is an access key, returns that key. Otherwise returns the keys of the user with
+/// that name.
+///
+/// A deleted key stays on record if it serves as the id under which its user owns buckets. Such a
+/// key is returned only if the user has no other keys.
 fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
     if config.users.contains_key(name_or_key) {
         return Ok(vec![name_or_key.to_owned()]);

@@ -23,11 +23,11 @@ use tenfour_ops::requester::iam_directory;
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
-/// Maximum number of concurrent queries to each metadata group when fetching the access keys'
-/// last-used times.
+/// Maximum number of concurrent queries to each metadata Raft group, when fetching the times at
+/// which access keys were last used.
 const QUERY_CONCURRENCY: usize = 32;
-/// Maximum number of attempts to commit a change. An attempt fails if users, groups, roles or
-/// policies change concurrently.
+/// Maximum number of attempts to commit a change. An attempt fails if another change to IAM users,
+/// groups, roles or policies is committed first.
 const ATTEMPTS_MAX: usize = 10;
 
 /// A secret key for a user.
@@ -52,8 +52,8 @@ pub enum UserCommand {
     Add {
         /// Display name of the user.
         name: String,
-        /// The access key; generated if omitted. If you specify one, the name need not be unique:
-        /// users with the same name but different access keys are separate, and each has its own
+        /// The access key; generated if omitted. If you specify one, the name need not be unique.
+        /// Users with the same name but different access keys are separate, and each has its own
         /// buckets.
         #[arg(long)]
         access_key: Option<String>,
@@ -144,9 +144,9 @@ async fn add_user(
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         check_can_add_user(config, &user, has_explicit_access_key)?;
-        // If a user with this name already exists, store that user's IAM document now. Policies
-        // that mention the name then keep referring to that user, and not to the new one. Otherwise
-        // store a document with the new user's creation time.
+        // Not every user has a stored IAM document. If a user with this name already exists, store
+        // its document now, so that policies that mention the name keep referring to that user.
+        // Otherwise store a document for the new user, to record its creation time.
         let directory = iam_directory(config);
         let document_changes = directory.persist_user(&user.display_name).or_else(|_| {
             let credential = Credential {
@@ -204,11 +204,12 @@ fn check_can_add_user(config: &Config, user: &User, has_explicit_access_key: boo
     Ok(())
 }
 
-/// Builds a change from the current configuration and commits it.
+/// Builds a change from the current configuration and commits it. If another change to users or
+/// policies is committed first, rebuilds the change and retries.
 ///
-/// If the cluster's feature level supports IAM, the commit is rejected when another identity change
-/// came first. The change is then rebuilt and retried. At lower feature levels, each access key is
-/// stored or removed with a separate, unconditional command.
+/// A cluster at an older feature level (protocol version) does not support IAM, and cannot detect
+/// such conflicts. There, each access key is stored or removed with a separate, unconditional
+/// command.
 async fn commit_identity_change(
     metadata: &Metadata,
     build_change: impl Fn(&Config) -> Result<IdentityChange>,
@@ -320,8 +321,8 @@ async fn list_users(session: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Returns the time of last use of each access key. Omits keys that were never used or whose
-/// metadata group does not respond.
+/// Returns the time of last use of each access key. These times are spread over the metadata Raft
+/// groups. Omits keys that were never used, and keys whose group does not respond.
 async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut keys_by_group: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config
@@ -341,7 +342,8 @@ async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap
 }
 
 /// Fetches the time of last use of each access key from one metadata group. Stops at the first
-/// error: if the group has no leader, every remaining query would also wait for the full timeout.
+/// error, because if the group has no leader, every remaining query would also wait for the full
+/// timeout.
 async fn fetch_last_used_times_in_group(
     metadata: &Metadata,
     group: MetaGroupId,
@@ -359,7 +361,7 @@ async fn fetch_last_used_times_in_group(
     let mut last_used_times = Vec::new();
     while let Some(Ok((key, last_use))) = responses.next().await {
         if let Some(last_use) = last_use {
-            // Truncate to minutes: the time is only accurate to 15 minutes.
+            // Omit the seconds, because the recorded time is accurate only to 15 minutes.
             let date = iso_date(last_use.used_at_ms / 60_000 * 60_000).replace(":00.000Z", "Z");
             last_used_times.push((key.as_str().to_owned(), date));
         }

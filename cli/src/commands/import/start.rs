@@ -1,5 +1,5 @@
-//! `tenfour import start_import`: creates the bucket, copies the source bucket's settings to it, and
-//! starts importing the objects.
+//! The `tenfour import start` command. Creates the bucket, copies the source bucket's settings to
+//! it, and starts importing the objects.
 
 use crate::commands::admin::{MasterKeyArguments, create_bucket};
 use crate::commands::session::{Session, outln};
@@ -25,28 +25,28 @@ use tenfour_types::BucketName;
 
 const DEFAULT_CONCURRENCY: u16 = 32;
 
-/// Options of `tenfour import start_import`.
+/// Options for starting an import.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StartArguments {
-    /// The source: REMOTE/BUCKET, or the URL of a bucket on a remote. A remote is another object
-    /// store; add it first with `tenfour remote add`. If BUCKET is omitted, the name given by
-    /// --bucket is used.
+    /// The source bucket, as REMOTE/BUCKET or as the URL of a bucket on a remote. A remote is
+    /// another object store that was added with `tenfour remote add`. If BUCKET is omitted, the
+    /// name given by --bucket is used.
     #[arg(long, value_name = "URL")]
     from: String,
     /// The bucket in this cluster. It is created if it does not exist.
     #[arg(long, value_parser = BucketName::new)]
     bucket: BucketName,
-    /// Owner of the bucket, if it is created [default: root].
+    /// Owner of the bucket, if this command creates it [default: root].
     #[arg(long, value_name = "USER")]
     owner: Option<String>,
-    /// Rate limit of the background copy in bytes per second; 0 is unlimited [default: 0].
+    /// Rate limit of the background copy, in bytes per second. 0 means unlimited [default: 0].
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<ByteSize>,
     /// Number of keys that are copied concurrently [default: 32].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: Option<u16>,
-    /// Accept objects whose ETag is not the MD5 of their data, as some stores produce. Such objects
-    /// are verified by their checksum or, if they have none, by reading them a second time.
+    /// Accept objects whose ETag is not the MD5 of their data. Some stores produce such ETags.
+    /// These objects are verified by their checksum, or by a second read if they have no checksum.
     #[arg(long)]
     opaque_etags: bool,
     #[command(flatten)]
@@ -92,14 +92,15 @@ async fn start_import(
             .is_some_and(RemoteError::is_transient)
     };
     let is_versioned = match (probe_source(source, existing_bucket).await, &running_import) {
-        // The limits of a running import can be changed while its source is down.
+        // Tolerate an outage of the source, so that a running import's bandwidth and concurrency
+        // can still be changed.
         (Err(error), Some(import)) if is_outage(&error) => import.settings.is_versioned,
         (result, _) => result.with_context(|| format!("cannot import from {source_label}"))?,
     };
     let cancelled_settings =
         existing_bucket.and_then(|bucket| ImportSettings::for_cancelled_import(&config, bucket.id));
-    // Each pass (one scan of the source) has a number. A cancelled import leaves its progress
-    // record behind, and only a pass with a higher number can replace that record.
+    // Each scan of the source is a numbered pass. A cancelled import leaves its progress record
+    // behind, and only a pass with a higher number can replace that record.
     let min_pass_number = cancelled_settings
         .as_ref()
         .map_or(0, |settings| settings.pass + 1);
@@ -198,8 +199,8 @@ async fn start_import(
     Ok(())
 }
 
-/// Returns the remote and the bucket that `--from` names. A URL only selects among the configured
-/// remotes, so it cannot make the cluster contact a new address.
+/// Returns the remote and the bucket that `--from` names. A URL must match a configured remote, so
+/// that it cannot make the cluster contact a new address.
 fn resolve_source(
     config: &Config,
     source_argument: &str,
@@ -267,8 +268,8 @@ async fn probe_source(source: S3Bucket<'_>, destination: Option<&Bucket>) -> Res
     Ok(with_versions)
 }
 
-/// Copies the source bucket's settings to the bucket `name`. The settings are applied as S3
-/// requests, through a temporary S3 server on loopback.
+/// Copies the source bucket's settings to the bucket `name`. Starts a temporary S3 server on
+/// loopback, and applies the settings by sending it S3 requests.
 async fn copy_source_bucket_settings(
     gateway: &Gateway,
     source: S3Bucket<'_>,

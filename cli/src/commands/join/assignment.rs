@@ -1,5 +1,5 @@
-//! Assigns a joining machine its entry in `cluster.toml`: a host name, an id that was never used,
-//! and the host that it replaces, if any.
+//! Assigns a joining machine its `[[host]]` entry in `cluster.toml`. The entry has a host name and
+//! a host id that was never used. It also names the host that the machine replaces, if any.
 
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,8 +10,8 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::HostPort;
 use toml::{Table, Value};
 
-/// Exclusive upper bound of host ids. It is also the number of disk ids per host: host 7 has the
-/// disk ids 7000 to 7999.
+/// Exclusive upper bound of host ids. It is also the number of disk ids per host. For example, host
+/// 7 has the disk ids 7000 to 7999.
 const HOST_ID_LIMIT: u32 = 1000;
 
 /// The requested configuration of the joining machine.
@@ -23,10 +23,11 @@ pub struct JoinOptions {
     pub address: String,
     /// The machine's failure domain.
     pub rack: Option<String>,
-    /// Processes to run. If empty, the host runs the roles that `cluster.toml` lists for it. A host
-    /// that is not listed runs only a node.
+    /// Processes to run: `meta` (a metadata replica), `node` (a storage node) or `gateway`. If
+    /// empty, the host runs the roles that `cluster.toml` lists for it, or only a node if it is not
+    /// listed.
     pub roles: Vec<String>,
-    /// Disk directories. If empty, the host uses the default disks for nodes in `cluster.toml`.
+    /// Disk directories. If empty, the defaults from the `[node]` section of `cluster.toml` apply.
     pub disks: Vec<String>,
     /// Capacity to use on each disk.
     pub capacity: Option<ByteSize>,
@@ -55,12 +56,12 @@ pub struct HostAssignment {
     pub added_section: Option<String>,
 }
 
-/// A permanently lost host, and its metadata replica.
+/// A permanently lost host that the joining machine replaces.
 struct ReplacedHost {
     host_id: Option<u32>,
     replica: Option<u64>,
-    /// Whether the replica's id differs from the id in `cluster.toml`. That happens when the
-    /// replica once lost its data and rejoined under a new id.
+    /// Whether the replica's id differs from the id in `cluster.toml`. That happens if the replica
+    /// lost its data in the past and rejoined under a new id.
     is_renumbered: bool,
 }
 
@@ -88,9 +89,10 @@ impl UsedIds {
     }
 }
 
-/// Assigns the joining machine its host entry. `base_config_text` is the text of `cluster.toml` on a
-/// metadata replica's host. `config` comes from the metadata service, and lists the hosts that have
-/// joined since that file was written.
+/// Assigns the joining machine its host entry.
+///
+/// `base_config_text` is the `cluster.toml` of a metadata replica's host. Hosts may have joined
+/// since that file was written. They are listed in `config`, which comes from the metadata service.
 pub fn assign_host(
     base_config_text: &str,
     config: &Config,
@@ -495,7 +497,7 @@ mod tests {
                 "{name}"
             );
         }
-        // Replica 2 once lost its data, and rejoined with id 4.
+        // Simulate that replica 2 lost its data and rejoined with id 4.
         let mut used_ids = initial_used_ids();
         let address = used_ids.replica_addresses.remove(&2).unwrap();
         used_ids.replica_addresses.insert(4, address);

@@ -1,5 +1,6 @@
-//! Writes a joining machine's configuration, keys and directories, where the packaged systemd units
-//! expect them.
+//! Writes a joining machine's configuration, keys and directories to the locations that the
+//! packaged systemd units expect. The configuration and keys come from the join bundle, which a
+//! metadata replica sends.
 
 use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
@@ -14,9 +15,8 @@ use tenfour_daemon::mounts::{is_mount_point, require_disk_mounted};
 use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
-/// Returns the text of the `cluster.toml` in the join bundle (the configuration and keys that a
-/// metadata replica sent). Paths under the sender's configuration directory are rewritten to be
-/// under `config_dir`.
+/// Returns the text of the bundle's `cluster.toml`, with paths under the sender's configuration
+/// directory rewritten to be under `config_dir`.
 pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (source_dir, destination_dir) = (bundle.config_dir.display(), config_dir.display());
     let mut text = bundle.file.clone();
@@ -81,9 +81,9 @@ pub fn check_no_conflicts(
 
 /// Checks all of a node's disks, then creates the disk directories that are missing.
 ///
-/// `tenfour join` usually runs as root, so nothing would stop it from creating a directory on the
-/// root file system when a disk is not mounted. A directory is therefore created only if its parent
-/// is an active mount point or `config_dir`. Anywhere else, the operator has to create it.
+/// A directory is created only if its parent is an active mount point or `config_dir`. Anywhere
+/// else, the operator has to create it. `tenfour join` usually runs as root, so it could otherwise
+/// create the directory of an unmounted disk on the root file system.
 pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing_dirs = Vec::new();
     for disk in &node_config.disks {
@@ -112,7 +112,8 @@ pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()>
     Ok(())
 }
 
-/// Writes the shared configuration file, the keys, and the addresses of the metadata replicas.
+/// Writes `cluster.toml`, the keys, and the addresses of the metadata replicas. Returns the path of
+/// `cluster.toml`.
 pub fn write_config_and_keys(
     config_dir: &Path,
     config_text: &str,

@@ -1,8 +1,9 @@
 //! `tenfour join`: adds this machine to a running cluster.
 //!
 //! The machine uses a join token to open an encrypted connection to a metadata replica. The replica
-//! returns the join bundle: the cluster's configuration and keys. Using those keys, the command
-//! registers an unused host id. It then writes the local files, and prints the remaining steps.
+//! returns the join bundle, which holds the cluster's configuration and keys. With those keys, the
+//! command registers an unused host id. It then writes the local files, and prints what the
+//! operator must do next.
 
 mod assignment;
 mod install;
@@ -47,24 +48,24 @@ pub struct JoinArguments {
         hide_env_values = true
     )]
     token: JoinToken,
-    /// Processes to run on this machine. By default, these are the ones that cluster.toml lists for
-    /// this host, or a node if the host is not listed. With --replace, the default is a metadata
+    /// Processes to run on this machine. Defaults to those that cluster.toml lists for this host,
+    /// or to a storage node if the host is not listed. With --replace, defaults to a metadata
     /// replica.
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
     roles: Vec<String>,
-    /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the default for nodes in
-    /// cluster.toml].
+    /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the disks in the node
+    /// section of cluster.toml].
     #[arg(long, value_name = "DIRS", value_delimiter = ',')]
     disks: Vec<String>,
-    /// Capacity to use on each disk, such as 18TiB [default: the default for nodes in
+    /// Capacity to use on each disk, such as 18TiB [default: the capacity in the node section of
     /// cluster.toml].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_capacity)]
     capacity: Option<ByteSize>,
     /// The rack (failure domain) of this machine.
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
-    /// The permanently lost host that this machine replaces: its name or id, or the id of its
-    /// metadata replica.
+    /// The permanently lost host that this machine replaces. Give its name, its id, or the id of
+    /// its metadata replica.
     #[arg(long, value_name = "HOST")]
     replace: Option<String>,
     /// Name of this host, if it differs from what `hostname` prints.
@@ -162,7 +163,8 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .collect();
     let needs_master_key = roles.contains(&"gateway") && shared_config.master_key_file().is_some();
     if needs_master_key && bundle.master_key.is_none() {
-        // Not every replica's host has the master key, so try the other replicas.
+        // The master key encrypts objects at rest. Not every replica's host has it, so try the
+        // other replicas.
         for other_replica in replica_addresses
             .iter()
             .filter(|other_replica| **other_replica != arguments.address)
@@ -223,7 +225,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     Ok(())
 }
 
-/// Prints text, or collects its lines for `--json`.
+/// Prints the command's messages. With `--json`, collects them for the JSON result instead.
 struct JoinOutput {
     prints_json: bool,
     lines: Vec<String>,
@@ -320,7 +322,7 @@ impl JoinArguments {
         if roles.is_empty() && self.replace.is_some() {
             roles.push("meta".to_owned());
         }
-        // Validate the ranges in `--disks` before changing anything.
+        // Validate ranges such as `{1...12}` in `--disks` before changing anything.
         self.disks
             .iter()
             .try_for_each(|disk_pattern| expand_ranges(disk_pattern).map(drop))?;
@@ -336,8 +338,7 @@ impl JoinArguments {
     }
 }
 
-/// Fetches the join bundle (the cluster's configuration and keys) from a replica. Also returns the
-/// local address of the connection.
+/// Fetches the join bundle from a replica. Also returns the local address of the connection.
 async fn fetch_bundle(
     replica_address: &HostPort,
     token: &JoinToken,

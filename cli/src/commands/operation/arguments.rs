@@ -1,7 +1,7 @@
 //! Converts between a command's arguments and the JSON object that the admin API takes.
 //!
-//! The CLI sends that object to a gateway. The gateway turns it back into a command line, so the
-//! same clap definitions validate local and remote commands.
+//! The CLI sends that object to a gateway, which turns it back into a command line. The same clap
+//! definitions therefore validate both local and remote commands.
 
 use super::definition::Operation;
 use anyhow::{Result, bail};
@@ -28,9 +28,9 @@ fn ignore_environment(command: Command) -> Command {
         .mut_subcommands(ignore_environment)
 }
 
-/// Whether the argument refers to a resource of the machine that runs the command: a path, or the
-/// network transport (`--fabric`). The admin API rejects these arguments, so that a caller cannot
-/// make a gateway read the gateway host's files.
+/// Whether the argument refers to a resource of the machine that runs the command. Such a resource
+/// is a path, or the network transport that `--fabric` selects. The admin API rejects these
+/// arguments, so that a caller cannot make a gateway read files on its host.
 fn refers_to_local_resource(argument: &Arg) -> bool {
     argument.get_id() == "fabric"
         || argument.get_value_parser().type_id() == TypeId::of::<PathBuf>()
@@ -101,8 +101,8 @@ pub(super) fn to_api_request(mut matches: &ArgMatches) -> Result<(String, Map<St
     Ok((command_path.join("/"), fields))
 }
 
-/// Returns the command-line words for a command's JSON arguments. Values are passed as
-/// `--name=value` or after `--`, so none can be mistaken for an option.
+/// Converts a command's JSON arguments to command-line words. Each value is passed as
+/// `--name=value` or after `--`, so that it cannot be mistaken for an option.
 pub(super) fn to_command_line(
     command: &Command,
     fields: &Map<String, Value>,

@@ -20,8 +20,8 @@ pub(super) struct AwsSettings {
 }
 
 impl AwsSettings {
-    /// Loads the settings. As in the AWS CLI, keys in the environment take precedence over a
-    /// profile's keys, unless the profile was selected with `--profile_name`.
+    /// Loads the settings. As in the AWS CLI, credentials in the environment take precedence over a
+    /// profile's credentials, unless the profile was selected with the --profile option.
     pub(super) fn load(
         profile_flag: Option<&str>,
         lookup_env_var: impl Fn(&str) -> Option<String>,

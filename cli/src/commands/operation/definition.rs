@@ -1,6 +1,6 @@
-//! Command-line definitions of the operations, the commands that act on a running cluster:
-//! `status`, `top`, `admin`, `import` and `remote`. The admin API is generated from the same
-//! definitions.
+//! Command-line definitions of the operations. An operation is a command that acts on a running
+//! cluster: `status`, `top`, `admin`, `import` or `remote`. The admin API is generated from the
+//! same definitions.
 
 use crate::commands::admin::{self, AdminCommand};
 use crate::commands::import::{self, ImportCommand};
@@ -21,8 +21,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 #[command(next_help_heading = "Cluster and output")]
 pub struct ConnectionArguments {
     /// Run the command through the gateway at this URL, such as https://s3.example.com. The command
-    /// then authenticates with AWS credentials from the environment or a profile, instead of the
-    /// cluster key [default: AWS_ENDPOINT_URL, if no cluster is configured on this machine].
+    /// then authenticates with AWS credentials instead of the cluster key. The credentials come
+    /// from the environment or a profile [default: AWS_ENDPOINT_URL, if no cluster is configured on
+    /// this machine].
     #[arg(
         long,
         visible_alias = "endpoint-url",
@@ -31,7 +32,8 @@ pub struct ConnectionArguments {
     )]
     #[allow(rustdoc::bare_urls)]
     pub endpoint: Option<String>,
-    /// AWS profile with the credentials, and optionally `endpoint_url` [default: AWS_PROFILE].
+    /// AWS profile that supplies the credentials, and optionally the endpoint URL [default:
+    /// AWS_PROFILE].
     #[arg(long, value_name = "NAME", global = true)]
     pub profile: Option<String>,
     /// PEM certificates to trust for the endpoint [default: AWS_CA_BUNDLE, or the system's].
@@ -100,10 +102,10 @@ impl Operation {
         matches!(self, Self::Status { arguments, .. } if arguments.required_tolerance().is_some())
     }
 
-    /// Whether the operation needs the cluster key, and so cannot run through a gateway. There are
-    /// two such operations:
-    /// - `admin restore-metadata` is used when no gateway works;
-    /// - `import iam` reads a local file, and can grant any access to buckets.
+    /// Whether the operation cannot run through a gateway, and must use the cluster key (the secret
+    /// that the cluster's processes share). There are two such operations:
+    /// - `admin restore-metadata`, because it is used when no gateway works;
+    /// - `import iam`, because it reads a local file and can grant any access to buckets.
     pub(super) fn needs_cluster_key(&self) -> bool {
         match self {
             Self::Admin { command, .. } => matches!(**command, AdminCommand::RestoreMetadata(_)),

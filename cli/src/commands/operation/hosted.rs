@@ -1,5 +1,6 @@
-//! Exposes the operations (`status`, `top`, `admin`, `import` and `remote`) through a gateway's
-//! admin API. Defines each command's name, required IAM actions and OpenAPI description.
+//! Exposes the CLI's operations (`status`, `top`, `admin`, `import` and `remote`) through a
+//! gateway's admin API. Defines each command's required IAM actions and OpenAPI description. A
+//! command is identified by its path, such as `admin/node/drain`.
 
 use super::arguments::{
     api_arguments, field_name, is_flag, is_list, operation_definitions, to_command_line,
@@ -22,8 +23,8 @@ const UPDATE_CLUSTER_ACTION: &str = "tenfour:UpdateCluster";
 const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 
 /// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
-/// command. Without arguments, some commands only show a setting. In that form they require only
-/// read access.
+/// command. Some commands only show a setting when they are run without arguments. In that case
+/// they require only read access.
 fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'static str> {
     let words: Vec<&str> = command_path.split('/').collect();
     let ["admin", ref admin_words @ ..] = words[..] else {
@@ -59,8 +60,8 @@ fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'stat
     })
 }
 
-/// Returns the `iam:` actions that a command requires in addition to its `required_iam_action`. They
-/// prevent a caller who has only `tenfour:*` from taking over another user's account.
+/// Returns the `iam:` actions that a command requires in addition to its `required_iam_action`.
+/// Without them, a caller who has only `tenfour:*` could take over another user's account.
 fn additional_iam_actions(command_path: &str) -> &'static [&'static str] {
     match command_path.strip_prefix("admin/user/") {
         None => &[],
@@ -73,7 +74,7 @@ fn additional_iam_actions(command_path: &str) -> &'static [&'static str] {
     }
 }
 
-/// Returns the commands that have no subcommands, each with its path, such as `admin/node/drain`.
+/// Returns the commands that have no subcommands, each with its path.
 fn leaf_commands(command: &Command) -> Vec<(String, &Command)> {
     let mut leaves = Vec::new();
     for child in command.get_subcommands() {
@@ -126,7 +127,7 @@ impl std::fmt::Debug for GatewayCommands {
     }
 }
 
-/// Returns the admin API's implementation of the commands. It runs them inside the gateway that
+/// Returns the command registry for the admin API. The commands run inside the gateway that
 /// `gateway_context` describes.
 pub fn hosted_commands(gateway_context: GatewayCommandContext) -> Arc<dyn CommandRegistry> {
     Arc::new(GatewayCommands(Arc::new(gateway_context)))

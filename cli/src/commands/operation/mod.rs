@@ -1,6 +1,8 @@
-//! Runs an operation (`status`, `top`, `admin`, `import` or `remote`), either in this process with
-//! the cluster key, or in a gateway through the admin API. Both paths run the same code, which
-//! accesses the cluster through a [`Session`].
+//! Runs an operation: `status`, `top`, `admin`, `import` or `remote`.
+//!
+//! An operation runs either in this process, or in a gateway through the admin API. Running it in
+//! this process requires the cluster key, the secret that the cluster's processes share. In both
+//! cases the same code runs, and accesses the cluster through a [`Session`].
 
 mod arguments;
 mod aws_profile;
@@ -31,8 +33,8 @@ enum OperationRunner {
     Remote(Box<AdminApiCall>),
 }
 
-/// Runs the operation. `matches` is the parsed command line, which is forwarded if a gateway runs
-/// the operation.
+/// Runs the operation. `matches` is the parsed command line. If a gateway runs the operation,
+/// `matches` is converted to an admin API request.
 pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
     let terminal = Arc::new(Terminal::new(
         operation.connection().json,
@@ -41,8 +43,8 @@ pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
     let result = run_once_or_repeatedly(&operation, matches, &terminal).await;
     terminal.clear_progress();
     match result {
-        // Monitoring systems read the reason for a failed health check from standard output, so
-        // print the error there even if the cluster was unreachable.
+        // A health check can fail with an ordinary error, such as an unreachable cluster. Print
+        // that error to standard output too, because monitoring systems read the reason from there.
         Err(error) if operation.is_health_check() && !error.is::<CheckFailed>() => {
             let (line, json_result) = check::format_outcome(&Err(error));
             terminal.show_event(CommandEvent::Output(line));

@@ -15,8 +15,8 @@ pub(super) struct Terminal {
     prints_json: bool,
     /// Whether each JSON value is printed as one line.
     prints_json_lines: bool,
-    /// Whether to clear the screen before the next output. Clearing is deferred until then, so that
-    /// the screen is never blank.
+    /// Set if the next output should replace the screen's contents. The screen is not cleared any
+    /// earlier, so that it is never left blank.
     is_screen_stale: AtomicBool,
     spinner: Mutex<Option<ProgressBar>>,
 }

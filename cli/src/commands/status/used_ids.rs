@@ -52,9 +52,11 @@ impl UsedIds {
             .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
     }
 
-    /// Returns an unused disk id: one more than the highest used id below `FIRST_DERIVED_DISK_ID`.
-    /// If that range is exhausted, uses the highest id below `FIRST_AUTOMATIC_DISK_ID` instead.
-    /// Returns `None` if both ranges are exhausted, or if the removed ids are unknown.
+    /// Returns an unused disk id. It is one more than the highest used id below
+    /// `FIRST_DERIVED_DISK_ID`. If that range is exhausted, it is one more than the highest used id
+    /// below `FIRST_AUTOMATIC_DISK_ID`.
+    ///
+    /// Returns `None` if both ranges are exhausted, or if the ids of removed disks are unknown.
     fn next_disk_id(&self) -> Option<u32> {
         let id_after_highest_used_below = |limit| {
             self.disks
@@ -69,8 +71,8 @@ impl UsedIds {
         (self.includes_removed_ids && next_id < FIRST_AUTOMATIC_DISK_ID).then_some(next_id)
     }
 
-    /// Formats the next free ids. Returns `None` if there is no free disk id, or during an upgrade,
-    /// when the removed ids are unknown.
+    /// Formats the next free ids. Returns `None` if there is no free disk id. Also returns `None`
+    /// during an upgrade, because the removed ids are unknown then.
     pub fn to_text(&self) -> Option<String> {
         let (node_id, disk_id) = (self.next_node_id()?, self.next_disk_id()?);
         Some(format!("next free ids: node {node_id}, disk {disk_id}"))

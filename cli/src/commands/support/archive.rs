@@ -12,8 +12,8 @@ pub(super) struct TarGzWriter {
 }
 
 impl TarGzWriter {
-    /// `file` must be empty. `mtime` is the members' modification time, in seconds since the Unix
-    /// epoch.
+    /// `file` must be empty. `mtime` is the modification time given to every file in the archive,
+    /// in seconds since the Unix epoch.
     pub(super) fn new(file: File, mtime: u64) -> Self {
         Self {
             encoder: GzEncoder::new(file, Compression::default()),

@@ -94,7 +94,8 @@ fn numeric_dir_entries(dir: &Path) -> Vec<u32> {
         .collect()
 }
 
-/// Returns `meta`, `node` or `gateway` for a tenfour process.
+/// Returns the role of a tenfour process: `meta`, `node` or `gateway`. Returns `None` for any other
+/// process.
 fn process_role(process_dir: &Path) -> Option<String> {
     let cmdline_bytes = fs::read(process_dir.join("cmdline")).ok()?;
     let cmdline = String::from_utf8_lossy(&cmdline_bytes).into_owned();

@@ -1,8 +1,8 @@
 //! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status,
 //! metrics, and the CPU usage of this host's processes.
 //!
-//! Every part of the bundle is limited in size or collection time. If a part is unavailable, the
-//! bundle records why. No secret keys or object data are collected.
+//! Each file in the bundle has a limit on its size or on the time to collect it. If a file cannot
+//! be collected, the bundle records why. No secret keys or object data are collected.
 
 mod archive;
 mod host;
@@ -130,8 +130,8 @@ pub async fn run(
     let path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
     let cluster = cluster.resolve()?;
-    // Fail only if there is no cluster at all. After any other failure to collect data, the bundle
-    // is still written, without that part.
+    // Fail only if there is no cluster at all. If collecting some data fails later, the bundle is
+    // written without that data.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with \
@@ -256,9 +256,9 @@ async fn run_and_capture_output(mut command: Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&combined_output).into_owned())
 }
 
-/// Adds the configuration files. With `--config`, these are all TOML files in that file's
-/// directory. Otherwise they are the files of the `tenfour up` cluster and of each of its
-/// processes.
+/// Adds the configuration files, with secrets removed. If `--config` names a file, adds every TOML
+/// file in the same directory. Otherwise adds the files of the `tenfour up` cluster and of each of
+/// its processes.
 fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir)

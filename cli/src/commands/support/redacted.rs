@@ -68,9 +68,9 @@ fn redact_url(text: &str) -> String {
     let (authority, path) = rest
         .find(['/', '?', '#'])
         .map_or((rest, ""), |index| rest.split_at(index));
-    // An `@` after the first `/`, `?` or `#` may mean that the password contains one of those
-    // characters unescaped. What was parsed as the host would then be part of the password, so hide
-    // everything.
+    // An `@` after the first `/`, `?` or `#` may mean that the password contains one of those three
+    // characters unescaped. The text parsed as the host would then be part of the password, so hide
+    // everything after the scheme.
     if path.contains('@') {
         return format!("{scheme}://{REDACTED_PLACEHOLDER}");
     }

@@ -1,8 +1,8 @@
 //! `tenfour top` shows live activity: requests by operation, and the slowest requests, disks and
 //! metadata replicas.
 //!
-//! Node and replica metrics are available from any machine. Request metrics cover only this
-//! machine's gateways, or the gateway that runs the command.
+//! Node and replica metrics always cover the whole cluster. Request metrics cover only this
+//! machine's gateways. If a gateway runs the command, they cover only that gateway.
 
 mod rates;
 mod render;

@@ -26,10 +26,10 @@ pub(super) struct MetricsSample {
 /// Rates over the interval between two samples.
 #[derive(Debug, Serialize)]
 pub(super) struct Rates {
-    /// Length of the interval, in seconds.
+    /// Length of the interval between the samples.
     pub(super) seconds: f64,
-    /// Names of the gateways whose requests are included: those on this machine, or the one that
-    /// runs the command.
+    /// Names of the gateways whose requests are counted. These are the gateways on this machine, or
+    /// the gateway that runs the command.
     pub(super) gateways: Vec<String>,
     pub(super) operations: Vec<OperationRate>,
     /// The slowest requests of the last one to two minutes.
@@ -55,8 +55,9 @@ pub(super) struct OperationRate {
     pub(super) sent_bytes_per_second: f64,
 }
 
-/// Rates and mean latencies of one disk. Each latency is the mean over the interval. If the
-/// interval had no operation of that kind, it is the mean since the node started.
+/// Rates and mean latencies of one disk. Each latency is the mean over the interval. If no
+/// operation of that kind completed in the interval, the latency is the mean since the node
+/// started.
 #[derive(Debug, Serialize)]
 pub(super) struct DiskRate {
     pub(super) node: u32,
@@ -156,8 +157,8 @@ fn operation_rates(
     rates
 }
 
-/// Returns a counter's increase. A decrease means that a gateway restart reset the counter, so the
-/// increase is then its current value.
+/// Returns a counter's increase. If the counter decreased, a gateway restart has reset it, so its
+/// whole later value counts as the increase.
 fn counter_delta(before: u64, after: u64) -> u64 {
     after.checked_sub(before).unwrap_or(after)
 }

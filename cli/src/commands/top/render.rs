@@ -7,7 +7,7 @@ use tenfour_ops::counters::SlowRequest;
 use tenfour_report::units::ByteSize;
 
 const SHOWN_DISKS_MAX: usize = 10;
-/// Paths are truncated to this many characters.
+/// Request paths are truncated to this many characters.
 const PATH_CHARS_MAX: usize = 60;
 
 pub(super) fn print_rates(session: &Session, rates: &Rates) {

@@ -1,5 +1,6 @@
-//! Tests that `status`, `status --json`, `status --check-disks` and the metrics agree on the health
-//! of a cluster that has one node with five disks. Checks them before and after the loss of a disk.
+//! Tests that `tenfour status` (as text, with `--json` and with `--check-disks`) and the metrics
+//! agree on a cluster's health. The cluster has one node with five disks, and is checked before and
+//! after it loses a disk.
 
 use super::{disk_section, is_fully_redundant, wait_for_status};
 use crate::common::{
@@ -45,7 +46,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         String::from_utf8_lossy(&output.expect("failed to run the command").stdout).into_owned()
     };
     // `tenfour up` gives each node only one disk. To get a node with five disks, configure a second
-    // node here and drain node 1 onto it.
+    // node here, and move all data to it by draining node 1.
     let disk_dir = |disk_id: u32| temp_dir.path().join(format!("disk-{disk_id}"));
     let mut node_config: NodeFile = config::read(&cluster.data_dir.join("node-01/config.toml"))
         .expect("failed to read the node's configuration file");

@@ -1,5 +1,5 @@
-//! Tests the recovery of clusters whose membership has changed since their configuration files were
-//! written, and the readiness of restarted processes.
+//! Tests metadata restores in clusters that hosts joined after the configuration file was written.
+//! Also tests when a restarted process reports that it is ready.
 
 use super::{ThreeHostCluster, object_body, output_text};
 use crate::common::{
@@ -16,7 +16,7 @@ use tenfour_node::store::read_topology_from_dir;
 use tenfour_types::ClusterId;
 
 const CLUSTER_ID: ClusterId = ClusterId([0x7d; 16]);
-/// `timeout_scale` of all processes.
+/// The `timeout_scale` option of all processes, which multiplies their timeouts.
 const TIMEOUT_SCALE: &str = "1.0";
 
 fn wait_until(awaited_state: &str, condition: impl Fn() -> bool) {
@@ -179,8 +179,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
         "{}",
         output_text(&join_output)
     );
-    // Because `replace_lost` is set, the replica on host 6 takes the next free replica id, which is
-    // 7. That id appears in no configuration file.
+    // Host 6 replaces host 2. Because the `replace_lost` option is set, its metadata replica takes
+    // the next free replica id, which is 7. That id appears in no configuration file.
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     let (gateway, client) = hosts.start_gateway_with_bucket();
     block_on(retry_until_success(async || {
@@ -208,8 +208,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
         })
     });
 
-    // Lose all replicas except replica 7, which the configuration file does not list. Its data is
-    // newer than any backup.
+    // Lose all replicas except replica 7, which the configuration file does not list. Replica 7 has
+    // newer data than any backup, so an in-place restore must be rejected while it is running.
     drop((gateway, nodes, replicas.drain(..2)));
     for lost_dir in ["meta-1", "meta-2", "meta-3"] {
         fs::remove_dir_all(root_dir.join(lost_dir))

@@ -60,8 +60,7 @@ pub struct CudaArray {
 }
 
 // SAFETY: the memory is valid while the array lives, and `_owner` is the array or a capsule that
-// holds it. `producer_stream` is the CUDA stream that writes the array's data, as reported by the
-// array.
+// holds it. The array itself reported `producer_stream` as the CUDA stream that writes its data.
 unsafe impl CudaMemory for CudaArray {
     fn address(&self) -> u64 {
         self.address
@@ -146,7 +145,7 @@ impl CudaArray {
         }
         let dimension_count = usize::try_from(tensor.dimension_count).unwrap_or(0);
         let read_per_dimension_values = |values_ptr: *const i64| {
-            // SAFETY: the array has one element per dimension.
+            // SAFETY: `values_ptr` points to one value per dimension.
             (0..dimension_count)
                 .map(|index| unsafe { *values_ptr.add(index) })
                 .collect::<Vec<i64>>()
@@ -216,8 +215,8 @@ impl CudaArray {
     }
 }
 
-/// Exports an array as a DLPack capsule. The array's library makes the default stream wait for any
-/// pending writes to the array.
+/// Exports an array as a DLPack capsule. The library that owns the array, such as PyTorch, orders
+/// the default CUDA stream after any pending writes to the array.
 fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = object.py();
     let kwargs = [("stream", DEFAULT_STREAM)].into_py_dict(py)?;
@@ -233,7 +232,9 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
 }
 
 /// Returns the number of elements. Fails unless the array is contiguous in C or Fortran order.
-/// `element_stride` is the size of one element in the unit of `strides` (elements or bytes).
+///
+/// `element_stride` is the stride between adjacent elements. It is 1 if `strides` counts elements,
+/// or the element size if `strides` counts bytes.
 fn contiguous_element_count(
     shape: &[i64],
     strides: Option<&[i64]>,

@@ -1,5 +1,5 @@
-//! Exposes a range of an S3 object that is memory-mapped into this process to Python, through the
-//! buffer protocol.
+//! Gives Python zero-copy access, through the buffer protocol, to an S3 object that is
+//! memory-mapped into this process.
 
 use pyo3::ffi;
 use pyo3::prelude::{Bound, PyErr, PyResult, pyclass, pymethods};
@@ -25,8 +25,8 @@ impl MappedRange {
         let data: &[u8] = (*slf.get().0).as_ref();
         let (start, length) = (data.as_ptr().cast_mut(), data.len() as ffi::Py_ssize_t);
         let is_read_only = 1;
-        // SAFETY: Python passes a valid `view`. The view takes a reference to this object, which
-        // owns the data, and requests for a writable view are rejected.
+        // SAFETY: Python passes a valid `view`. The view holds a reference to this object, which
+        // keeps the data alive. `PyBuffer_FillInfo` rejects requests for a writable view.
         let status = unsafe {
             ffi::PyBuffer_FillInfo(
                 view,

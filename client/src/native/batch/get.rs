@@ -1,5 +1,5 @@
-//! Batch reads (`get_many`). The items are read with one `GetMany` request where possible, and
-//! otherwise with one GET each.
+//! Batch reads (`get_many`). Each object or byte range in a batch is called an item. The items are
+//! read with one `GetMany` request where possible, and otherwise with one GET each.
 
 use super::{
     GetItem, GotItem, GotMany, INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, check_item_count,
@@ -25,9 +25,8 @@ use tenfour_types::native::{Operation, Refusal, Response, Retry, ToGateway};
 /// Initial buffer size for reading one item with its own request, when the item's size is not known
 /// yet.
 const GUESSED_ITEM_BYTES: usize = 512 << 10;
-/// Maximum number of HEAD requests that look up the size of an item that does not fit in its
-/// buffer. One may not be enough, because the object can be replaced between the HEAD and the next
-/// GET.
+/// Maximum number of HEAD requests to find the size of an item that does not fit in its buffer. One
+/// may not be enough, because the object can be replaced between the HEAD and the next GET.
 const SIZE_LOOKUPS_MAX: usize = 3;
 
 /// The state of one `get_many` call.
@@ -35,8 +34,9 @@ struct BatchReader<'a> {
     client: &'a Client,
     bucket: &'a str,
     items: &'a [GetItem],
-    /// The caller's destination buffer. `None` while the gateway has RDMA write access to it (a
-    /// grant), or if it could not be reclaimed after the connection broke.
+    /// The caller's destination buffer. While a request is in flight, the buffer is held by a
+    /// grant, which gives the gateway RDMA write access, and this is `None`. It stays `None` if the
+    /// buffer cannot be reclaimed after a broken connection.
     buffer: Option<Buffer>,
     /// Number of bytes of item data at the start of `buffer`. The next item is placed at this
     /// offset.
@@ -50,12 +50,12 @@ struct BatchReader<'a> {
 impl Client {
     /// Reads up to 1,024 objects, or ranges of them, from one bucket into one buffer.
     ///
-    /// The data is packed without padding. It is in the order of `items` unless an item was
-    /// retried, so locate it with [`GotItem::span`]. An item that does not fit in the rest of the
-    /// buffer fails with the code [`BUFFER_TOO_SMALL`]; see [`GotMany::missing_bytes`].
+    /// The items' data is packed without padding. Retries can change its order, so locate each item
+    /// with [`GotItem::span`]. An item that does not fit in the rest of the buffer fails with the
+    /// code [`BUFFER_TOO_SMALL`]; see [`GotMany::missing_bytes`].
     ///
     /// A missing or denied key fails only its own item. The call itself fails if there are too many
-    /// items, or if no gateway could serve the call. The buffer is returned in the same way as by
+    /// items, or if no gateway could serve the call. The buffer is returned with the result, as in
     /// [`Client::get_object`].
     pub async fn get_many(
         &self,
@@ -89,9 +89,9 @@ impl Client {
         (reader.buffer, result.map(|()| reader.output))
     }
 
-    /// Reads one item into a new buffer of `buffer_bytes`. If the item does not fit, looks up its
-    /// length and retries with a larger buffer. Returns `Ok(Err(length))` if the length exceeds
-    /// `max_bytes`.
+    /// Reads one item into a new buffer of `buffer_bytes`. If the item does not fit, gets its size
+    /// with a HEAD and retries with a larger buffer. If that size exceeds `max_bytes`, reads
+    /// nothing and returns `Ok(Err(size))`.
     async fn get_single_item(
         &self,
         bucket: &str,
@@ -101,8 +101,8 @@ impl Client {
         let options = item.to_get_options();
         let mut lookups_left = SIZE_LOOKUPS_MAX;
         loop {
-            // The caller may hold the whole pool, so waiting for pool memory could deadlock. Fall
-            // back to the heap instead.
+            // Do not wait for the client's buffer pool: the caller may hold all of it, so waiting
+            // could deadlock. If the pool has no space, allocate from the heap.
             let buffer = self.inner.domain.pool().try_lease(buffer_bytes.max(1));
             let buffer =
                 buffer.unwrap_or_else(|| self.adopt_bytes(vec![0; buffer_bytes.max(1)].into()));
@@ -145,8 +145,8 @@ impl BatchReader<'_> {
     /// retryable error.
     async fn read_as_batch(&mut self) -> Result<(), Error> {
         let mut retry_state = RetryState::new(self.client, RetrySafety::ReadOnly);
-        // A key that exceeds the maximum length might not fit in a batch message. Read such an item
-        // with its own request, which reports the invalid key.
+        // An overlong key might not fit in a batch message. Read such an item with its own GET,
+        // which then reports that the key is invalid.
         let (mut pending_indexes, overlong_key_indexes): (Vec<usize>, _) =
             (0..self.items.len()).partition(|index| self.items[*index].key.len() <= KEY_BYTES_MAX);
         self.single_get_indexes = overlong_key_indexes;
@@ -222,9 +222,10 @@ impl BatchReader<'_> {
             received_bytes,
         );
         for (index, received_bytes) in oversized_items {
-            // The gateway had no space for the item, but a separate GET may still fit. One request
-            // can use at most `GRANT_BYTES_MAX` of the buffer, and items that failed verification
-            // leave their space unused.
+            // The item did not fit in the part of the buffer that the gateway could use, but the
+            // buffer may still have space for it. That happens because one request can use at most
+            // `GRANT_BYTES_MAX`, and because items that fail verification free their space. If so,
+            // read the item with its own GET.
             if received_bytes <= self.free_bytes() as u64 {
                 self.single_get_indexes.push(index);
             } else {
@@ -292,7 +293,7 @@ impl BatchReader<'_> {
                 items,
             };
             // A failed send means that the connection is broken. The loop below then receives
-            // `Event::Broken`, which returns the buffer.
+            // `RequestEvent::Broken`, and reclaims the buffer.
             if call.send_followup(&message).await.is_err() {
                 break;
             }

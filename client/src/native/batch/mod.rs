@@ -1,4 +1,5 @@
-//! Batches: many objects of one bucket in one call, with a result for each.
+//! Batch calls, which read or store many objects of one bucket and return a result for each. Each
+//! object or byte range in a batch is called an item.
 //!
 //! A batch is not a transaction or a snapshot. Each key is authorized and audited separately, is
 //! linearizable on its own, and is retried like a single-object call. Over HTTP, or if the gateway
@@ -79,7 +80,8 @@ pub struct GotMany {
     /// Total size of the items that failed with the code [`BUFFER_TOO_SMALL`]. A second call for
     /// those items needs a buffer of this size.
     pub missing_bytes: u64,
-    /// The transports used: from client to gateway, and from gateway to nodes.
+    /// The transports that carried the data from client to gateway, and from gateway to storage
+    /// nodes.
     pub served: Served,
 }
 
@@ -139,8 +141,8 @@ impl Client {
 }
 
 /// Fails the rest of a batch quickly when no gateway is reachable. The latch trips when an item
-/// runs out of retries with a connection error. Items that have not started then fail immediately
-/// with that error, instead of each waiting for its own retry timeout.
+/// exhausts its retries because of a connection error. Items that have not started then fail
+/// immediately with that error, instead of each waiting for its own retry timeout.
 #[derive(Default)]
 struct OutageLatch(OnceLock<Error>);
 

@@ -1,5 +1,8 @@
-//! Stores a batch. Small objects are sent together. Large objects and all retries are sent as
-//! single PUTs.
+//! Batch writes (`put_many`). Small objects are sent together in `PutMany` requests. Large objects
+//! and all retries are sent as single PUTs.
+//!
+//! A `PutMany` request first sends a descriptor (`WriteItem`) for each object, with its key,
+//! headers and digest. The objects' bodies follow in one transfer.
 
 use super::{INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, PutItem, check_item_count};
 use crate::native::config::PutDestination;
@@ -22,10 +25,9 @@ use tenfour_types::native::{Operation, Response, ToGateway, TransferMode};
 /// Maximum size of an object that is sent in a batch. Batching lets small objects share an
 /// erasure-coded stripe. A larger object gets its own stripes, so it gains nothing.
 const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
-/// Maximum total encoded size of the item descriptors (`WriteItem`: key, headers and digest) in one
-/// request. They must fit in `ITEM_MESSAGES_MAX` messages. `split_into_messages` fills messages
-/// only to half their capacity on average in the worst case, so the limit is about half of the
-/// total capacity.
+/// Maximum total encoded size of the descriptors in one request. They must fit in
+/// `ITEM_MESSAGES_MAX` messages. In the worst case, `split_into_messages` leaves the messages half
+/// empty, so the limit is about half of their total capacity.
 const REQUEST_DESCRIPTOR_BYTES_MAX: usize =
     (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
 /// Maximum number of `PutMany` requests in flight for one call.
@@ -43,12 +45,13 @@ struct RequestItems {
 }
 
 impl Client {
-    /// Stores up to 1,024 objects of any size in one bucket, and returns a result for each, in order.
-    /// Objects of up to 256 KiB are sent together, and share stripes.
+    /// Stores up to 1,024 objects of any size in one bucket, and returns a result for each, in
+    /// order. Objects of up to 256 KiB are sent together, and share erasure-coded stripes.
     ///
-    /// Each object is committed separately, with its own precondition, and is retried like a
-    /// [`Client::put_object`]. The objects are stored concurrently: if two items have the same key,
-    /// either may overwrite the other. If the call itself fails, nothing was sent.
+    /// Each object is committed separately, with its own precondition, and is retried as by
+    /// [`Client::put_object`]. The objects are stored concurrently, so if two items have the same
+    /// key, either may overwrite the other. If the call as a whole returns an error, no object was
+    /// sent.
     pub async fn put_many(
         &self,
         bucket: &str,
@@ -126,9 +129,9 @@ impl Client {
         }
     }
 
-    /// Sends one `PutMany` request, and returns each item's index and result. If the pool has no
-    /// space for the bodies, sends nothing and returns an empty list; the caller then stores the
-    /// items with single PUTs.
+    /// Sends one `PutMany` request, and returns each item's index and result. If the client's
+    /// buffer pool has no space for the bodies, sends nothing and returns an empty list. The caller
+    /// then stores the items with single PUTs.
     async fn put_as_batch(
         &self,
         link: &Arc<Link>,

@@ -1,6 +1,7 @@
-//! The caller's buffer during a direct read, in which storage nodes write straight to the client.
-//! The buffer is divided into chunks. Each chunk has one grant, which gives RDMA write access to
-//! exactly one node or to the gateway.
+//! Manages the caller's buffer during a direct read, in which storage nodes write straight to the
+//! client. The buffer is divided into chunks. Each chunk is exposed through one grant, which is a
+//! revocable permission to write it over RDMA. A grant is given either to one node or to the
+//! gateway.
 //!
 //! Invariant: a chunk is verified, granted again or returned to the caller only after its grant has
 //! been revoked.
@@ -96,8 +97,8 @@ impl ChunkedBuffer {
         (end <= self.range.end).then(|| self.parts.take(start..end))?
     }
 
-    /// Revokes the grants of consecutive chunks starting at `offset`, one per digest, and verifies
-    /// their bytes.
+    /// Revokes the grants of consecutive chunks, starting at `offset`, and verifies each chunk's
+    /// data. `digests` holds the expected digest of each chunk.
     pub(super) async fn revoke_and_verify(
         &mut self,
         mut offset: u64,
@@ -113,7 +114,8 @@ impl ChunkedBuffer {
             } = granted_chunk.ok_or_else(unexpected_response)?;
             let data = grant.seal().await;
             if gateway_link.digest_kind.digest(&data).await != digest {
-                // Avoid this node for a while, so that the retry gets its chunks from the gateway.
+                // Avoid this node for a while. When the read is retried, the gateway then sends the
+                // node's chunks itself.
                 node.into_iter()
                     .for_each(|node| node_links.disconnect_and_back_off(node));
                 return Err(Failure::not_applied(Error::Corrupt));
@@ -131,8 +133,9 @@ impl ChunkedBuffer {
         (self.verified_bytes as u64 == self.verified_end_offset).then_some(self.verified_bytes)
     }
 
-    /// Starts revoking the nodes' grants by dropping them. The gateway's grants stay valid, because
-    /// revoking a grant that is in use would fail every call on the gateway connection.
+    /// Drops the nodes' grants, which starts revoking them. The gateway's grants stay valid. If one
+    /// were revoked while the gateway is writing to it, every call on the gateway connection would
+    /// fail.
     pub(super) fn revoke_node_grants(&mut self) {
         self.granted_chunks
             .retain(|_, chunk| chunk.node_id.is_none());

@@ -1,10 +1,11 @@
-//! Receives the data of a read: from the gateway or, in a direct read, straight from the storage
-//! nodes.
+//! Receives the data of a read. The data comes either from the gateway, or straight from the
+//! storage nodes (a direct read).
 //!
-//! Every read starts by granting the gateway RDMA write access to the whole destination range. If
-//! the gateway chooses a direct read, it does not use that grant, and assigns chunks of the range
-//! to nodes instead. The client then grants each node access to its chunks (module `chunks`), over
-//! a separate connection to that node (module `node_links`).
+//! A grant gives a peer revocable RDMA write access to client memory. Every read starts by granting
+//! the whole destination range to the gateway. If the gateway chooses a direct read, it leaves that
+//! grant unused, and assigns chunks of the range to nodes. The client then grants each node its
+//! chunks (module `chunks`). It has a separate connection to each node for this (module
+//! `node_links`).
 //!
 //! Invariant: when a read returns, even after a timeout, all its grants are revoked. If the read's
 //! future is dropped, the nodes' grants are revoked immediately, and the gateway's grants are
@@ -33,14 +34,15 @@ pub(super) struct ReadResponse {
     pub(super) verifier: ReadVerifier,
 }
 
-/// The final check of a read's data. After a direct read, the chunks are already verified, so it
-/// holds their total length and checks only that. Otherwise it holds `None`, and checks all the
-/// data against the response's digest.
+/// The final check of a read's data.
+///
+/// After a direct read, each chunk has already been verified. This then holds the chunks' total
+/// length, and only that length is checked. After any other read it holds `None`, and the data is
+/// checked against the response's digest.
 pub(super) struct ReadVerifier(Option<usize>);
 
 impl ReadVerifier {
-    /// Verifies `data`, the bytes that the response reports as read. `digest` is the response's
-    /// digest.
+    /// Verifies the received `data`. `digest` is the digest from the gateway's response.
     pub(super) async fn verify(
         self,
         link: &Link,
@@ -149,18 +151,18 @@ async fn finish_read(
     }
 }
 
-/// A read that the gateway may turn into a direct read.
+/// A read in progress, for which the client has requested a direct read. The gateway may still send
+/// the data itself.
 struct DirectRead {
     call: Call,
     link: Arc<Link>,
     node_links: Arc<NodeLinks>,
     range: Range<usize>,
     response_timeout: Duration,
-    /// The destination, split into chunks. `None` until the gateway first assigns chunks to nodes,
-    /// which makes this a direct read.
+    /// The destination, split into chunks. `None` until the gateway first assigns chunks to nodes.
     chunked_buffer: Option<ChunkedBuffer>,
-    /// Whether the gateway has sent an `Assign` message, and is still waiting for the client's
-    /// `Grants` reply.
+    /// Whether the gateway has assigned chunks to nodes (an `Assign` message), and is still waiting
+    /// for the client to reply with their grants.
     is_gateway_awaiting_grants: bool,
     /// The first failure. Once it is set, the read grants and verifies nothing more, and only waits
     /// for the gateway's final response.

@@ -1,5 +1,9 @@
-//! A handle's binding: how its reads reach the opened version. Either a gateway session pins the
-//! version, which keeps it readable, or the handle is unpinned and reads with conditional GETs.
+//! A binding connects an object handle to the version that it opened. Normally a gateway session
+//! pins the version, which keeps it readable after an overwrite or a delete. Otherwise the handle
+//! is unpinned, and reads with conditional GETs.
+//!
+//! A request selects a version or a handle with a suffix on the bucket name, called a selector
+//! (`VersionSelector`).
 
 use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{Link, RequestEvent, RequestGrants};
@@ -17,17 +21,17 @@ use tenfour_types::native::{
     VersionSelector,
 };
 
-/// The result of opening one object of a batch.
+/// The result of opening one object in a batch.
 pub(super) type OpenedItem = Result<(SessionPin, ObjectInfo), Failure>;
 
 pub(super) enum Binding {
     Pinned(SessionPin),
     Unpinned {
-        /// The bucket name. If the object was opened by version id, it ends in a `VersionSelector`
-        /// suffix, as in `photos?versionId=…`.
+        /// The bucket name. If the object was opened by version id, it has a selector, as in
+        /// `photos?versionId=…`.
         bucket_with_selector: String,
-        /// Whether the object was opened over HTTP, rather than over RDMA on a gateway that is too
-        /// old to support handles.
+        /// True if the object was opened over HTTP. False if it was opened over RDMA, on a gateway
+        /// that is too old to support handles.
         is_http: bool,
     },
 }
@@ -47,7 +51,8 @@ pub(super) struct SessionPin {
     runtime: tokio::runtime::Handle,
 }
 
-/// Whether a read or open with `If-Match` failed because the version is no longer there.
+/// Returns whether `error`, from a read or open with `If-Match`, means that the version no longer
+/// exists.
 pub(super) fn is_version_gone(error: &Error) -> bool {
     matches!(
         error.code(),
@@ -81,8 +86,8 @@ impl Binding {
                         key,
                         Operation::Head(options.into()),
                     );
-                    // Open in a separate task. If the call is cancelled, the task still receives
-                    // the handle and closes it.
+                    // Open in a separate task. If this call is cancelled, the task still receives
+                    // the gateway's handle and closes it, so the handle does not leak.
                     let open_future = SessionPin::open(client.clone(), link.clone(), request);
                     match tokio::spawn(open_future).await.map_err(|_| Error::Broken)? {
                         Err(failure)
@@ -135,8 +140,8 @@ impl Binding {
         }
     }
 
-    /// Returns whether the object must be opened again: the pin's session has ended, or the object
-    /// was opened over HTTP and the client now has an RDMA connection.
+    /// Returns whether the object must be opened again. That is the case if the session that pinned
+    /// it has ended, or if it was opened over HTTP and the client now has an RDMA connection.
     pub(super) async fn needs_reopening(&self, client: &Client) -> bool {
         match self {
             Self::Pinned(pin) => !pin.link.is_usable(),
@@ -194,7 +199,7 @@ impl SessionPin {
                 items,
             };
             // A failed send means that the connection is broken. The loop below then receives
-            // `Event::Broken`.
+            // `RequestEvent::Broken`.
             if call.send_followup(&message).await.is_err() {
                 break;
             }
@@ -242,7 +247,8 @@ impl SessionPin {
         Ok((pin, object))
     }
 
-    /// Returns a future that sends an operation on this handle.
+    /// Returns a future that sends `operation` for this handle and waits for the response. The
+    /// future does not borrow the pin.
     pub(super) fn send(
         &self,
         operation: HandleOperation,

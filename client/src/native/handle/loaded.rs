@@ -1,4 +1,6 @@
-//! One-sided reads (without a request) of an object that a gateway has loaded into its memory.
+//! Reads an object that a gateway has loaded into its memory (the loaded copy). These reads are
+//! one-sided: they send no request, and use a shared mapping or RDMA READs. The gateway may
+//! withdraw the copy, which ends the client's access to it.
 //!
 //! The loaded copy comes with a table that holds a checksum for each block. Every read is verified
 //! against that table. A copy that fails this check is not used again.
@@ -23,9 +25,10 @@ use tokio::sync::oneshot;
 
 /// Maximum size of one RDMA READ.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of READs in flight for one read of a range.
+/// Maximum number of RDMA READs in flight while reading one range.
 const READS_IN_FLIGHT_MAX: usize = 4;
-/// A mapped range is copied and checksummed in chunks of this size, which stay in the CPU's cache.
+/// Data from the mapping is copied and checksummed in chunks of this size, so that each chunk stays
+/// in the CPU cache.
 const COPY_CHUNK_BYTES: usize = 32 << 10;
 
 pub(super) struct LoadedCopy {
@@ -36,7 +39,8 @@ pub(super) struct LoadedCopy {
 
 enum Source {
     Mapped(Bytes),
-    /// The gateway connection, and its read grants, which cover consecutive ranges of the object.
+    /// The gateway connection, and the grants that allow RDMA READs of the copy. Each grant covers
+    /// the next `BYTES_PER_READ_GRANT` of the object.
     Granted(Arc<LinkCore>, Vec<Remote>),
 }
 
@@ -225,7 +229,8 @@ async fn rdma_read_granted_range(
             let length = (range.end - position)
                 .min(BYTES_PER_READ_GRANT - offset_in_grant)
                 .min(READ_BYTES_MAX.min(pool.capacity_bytes()));
-            // Waiting for memory while holding buffers could deadlock with other reads.
+            // Wait for pool memory only if this call holds no buffers. Otherwise it could deadlock
+            // with other reads.
             let buffer = match pool.try_lease(length) {
                 Some(buffer) => buffer,
                 None if reads.is_empty() => pool.lease(length).await.ok()?,

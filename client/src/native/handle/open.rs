@@ -1,5 +1,6 @@
-//! Opens object handles. Also reopens a handle's object version after its gateway session has
-//! ended.
+//! Opens object handles, each of which reads one version of an object. A handle is normally bound
+//! to a gateway session, which keeps the version readable. If that session ends, the handle reopens
+//! the same version and gets a new binding.
 
 use super::binding::{Binding, OpenedItem, SessionPin, is_version_gone};
 use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
@@ -11,19 +12,20 @@ use tenfour_types::native::batch::BATCH_ITEMS_MAX;
 use tenfour_types::native::{self, Conditions, Entry, ObjectInfo};
 use tokio::task::JoinSet;
 
-/// Maximum number of objects that one `open_many` call opens or loads concurrently. This leaves
-/// half of a connection's request limit for other calls.
+/// Maximum number of objects that one `open_many` call opens or loads concurrently. It is half of a
+/// connection's limit on requests in flight, which leaves the other half for other calls.
 const CONCURRENT_OPENS: usize = native::REQUESTS_MAX / 2;
 
 /// Options for opening objects.
 #[derive(Clone, Debug, Default)]
 pub struct OpenOptions {
-    /// The id of the version to open; the current version by default. Only for [`Client::open`].
+    /// The id of the version to open; the current version by default. Only [`Client::open`] accepts
+    /// a version id.
     pub version: Option<String>,
-    /// Whether the gateway loads the object into its memory for one-sided reads. The call then
-    /// returns once the object is loaded. If loading is impossible, reads use requests instead.
-    /// [`ObjectHandle::mode`] shows how reads are served, and [`ObjectHandle::load`] reports why
-    /// loading failed.
+    /// Whether to load the object into the gateway's memory, where the client can read it without
+    /// sending requests (one-sided reads). If set, the open returns only once the object is loaded.
+    /// If loading fails, the open still succeeds, and reads send requests. [`ObjectHandle::mode`]
+    /// shows how reads are served, and [`ObjectHandle::load`] reports why loading failed.
     pub one_sided: bool,
     /// Uses RDMA READs over `tcp` too, where the gateway's CPU emulates them. This lets tests run
     /// the `verbs` code path without an RDMA device.
@@ -32,8 +34,9 @@ pub struct OpenOptions {
 }
 
 impl Client {
-    /// Opens an object. The handle keeps reading this version after an overwrite or a delete, until
-    /// it is closed, its connection ends, or the user loses permission to read the object.
+    /// Opens an object. The handle keeps reading the opened version even after an overwrite or a
+    /// delete. That guarantee lasts until the handle is closed, its connection ends, or the user
+    /// loses permission to read the object.
     pub async fn open(
         &self,
         bucket: &str,
@@ -45,7 +48,7 @@ impl Client {
         Ok(self.finish_opening((bucket, key), opened, options).await)
     }
 
-    /// Creates the handle, and loads its object if the options ask for that.
+    /// Creates the handle. If `options.one_sided` is set, also asks the gateway to load the object.
     async fn finish_opening(
         &self,
         (bucket, key): (&str, &str),
@@ -88,12 +91,12 @@ impl Client {
         let keys: Vec<String> = keys.iter().map(|key| key.as_ref().to_owned()).collect();
         let mut results = Vec::with_capacity(keys.len());
         for batch_keys in keys.chunks(BATCH_ITEMS_MAX) {
-            // Open in a separate task. If the call is cancelled, the task still receives the handles
-            // and closes them.
+            // Open in a separate task. If this call is cancelled, the task still receives the
+            // gateway's handles and closes them, so they do not leak.
             let open_future =
                 SessionPin::open_batch(self.clone(), bucket.to_owned(), batch_keys.to_vec());
-            // If the batch fails as a whole, each key is opened individually below, which retries
-            // or reports the error.
+            // If the whole batch fails, ignore the error. `finish_opening_batch` then opens each
+            // key individually, with retries.
             let batch_results = match tokio::spawn(open_future).await {
                 Ok(Ok(Some(items))) => items,
                 _ => Vec::new(),
@@ -198,7 +201,7 @@ fn require_no_version_id(options: &OpenOptions) -> Result<(), Error> {
 }
 
 impl ObjectHandle {
-    /// Loads the object, and logs a failure instead of returning it. The future is boxed because it
+    /// Asks the gateway to load the object, and only logs a failure. The future is boxed because it
     /// is recursive: `load` may call `reopen`, which calls this function.
     pub(super) fn load_if_possible(self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
@@ -208,8 +211,9 @@ impl ObjectHandle {
         })
     }
 
-    /// Opens the handle's version again and replaces `failed_binding`, unless another read has
-    /// already done so. The gateway checks permissions as for any other open.
+    /// Opens the same object version again, after a read through `failed_binding` has failed. Does
+    /// nothing if another read has already replaced that binding. The gateway checks permissions as
+    /// for any other open.
     pub(super) async fn reopen(&self, failed_binding: &Arc<Binding>) -> Result<(), Error> {
         let inner = &*self.inner;
         let _guard = inner.reopen_lock.lock().await;
@@ -226,8 +230,8 @@ impl ObjectHandle {
                 self.same_version_conditions(),
             )
         };
-        // Unless the caller gave a version id, first try the current version, because opening by
-        // version id needs the `s3:GetObjectVersion` permission.
+        // Opening by version id needs the `s3:GetObjectVersion` permission. So if the caller gave
+        // no version id, first try the current version, on condition that its ETag is unchanged.
         let mut result = open(inner.options.version.as_deref()).await;
         if result.as_ref().is_err_and(is_version_gone)
             && inner.options.version.is_none()

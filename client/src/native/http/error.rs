@@ -1,4 +1,5 @@
-//! Classifies HTTP errors: whether the request may have taken effect, and whether to retry.
+//! Classifies HTTP errors. For each, decides whether the request may have taken effect, and whether
+//! it can be retried.
 
 use crate::ClientError;
 use crate::native::error::{Error, Failure};
@@ -20,8 +21,9 @@ pub(super) fn classify_http_error(error: ClientError, is_mutation: bool) -> Fail
                 reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
                 message,
             );
-            // A 503 from a gateway means that the request had no effect. A 503 from a proxy may
-            // mean that the proxy lost its connection to the gateway mid-request.
+            // A gateway's 503 has an S3 error code, and means that the request had no effect. A 503
+            // without a code comes from a proxy, which may have lost its gateway connection
+            // mid-request.
             if status == StatusCode::SERVICE_UNAVAILABLE && !has_s3_error_code {
                 rejection.retry = Retry::OutcomeUnknown;
             }

@@ -107,8 +107,8 @@ pub(super) fn precondition_header(precondition: &Precondition) -> Option<(String
 pub(super) const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 
 /// Builds the range, condition and checksum-mode headers of a GET or HEAD. Rejects an empty or
-/// inverted range, as the native (RDMA) protocol does. An HTTP server would ignore such a range and
-/// return the whole object.
+/// inverted range, as a gateway does over RDMA. An HTTP server would instead ignore such a range
+/// and return the whole object.
 pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
         matches: if_match,
@@ -120,7 +120,8 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         Tag::Any => "*".to_owned(),
         Tag::OneOf(etags) => quote_etags(etags),
     };
-    // The gateway ignores a `Range` header with a position above `i64::MAX`.
+    // Clamp positions, because the gateway ignores a `Range` header with a position above
+    // `i64::MAX`.
     let clamp_to_i64 = |position: u64| position.min(i64::MAX.unsigned_abs());
     let range = match options.range {
         Range::All | Range::Part(_) => None,
@@ -163,8 +164,8 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         .collect())
 }
 
-/// Builds the error for a request that the client rejects without sending it. The error is the same
-/// as a gateway would return over RDMA.
+/// Builds the error for a request that the client rejects without sending it. It is the same error
+/// that a gateway would return over RDMA.
 fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
     Refusal {
         code: code.to_owned(),
@@ -245,7 +246,8 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
     Ok((object, range))
 }
 
-/// Decodes non-ASCII metadata, which S3 returns as one RFC 2047 encoded word: `=?UTF-8?B?w6Q=?=`.
+/// Decodes a non-ASCII metadata value. S3 returns such a value as one RFC 2047 encoded word, such
+/// as `=?UTF-8?B?w6Q=?=`.
 fn decode_rfc2047(value: &[u8]) -> Option<String> {
     let encoded = value.strip_prefix(b"=?UTF-8?B?")?.strip_suffix(b"?=")?;
     String::from_utf8(STANDARD.decode(encoded).ok()?).ok()

@@ -1,4 +1,5 @@
-//! Tests with responses that a real gateway does not send: late, truncated, or from a proxy.
+//! Tests the HTTP fallback against a mock server, with responses that a real gateway does not send:
+//! late, malformed, or from a proxy.
 
 use super::super::{Client, ClientConfig, Endpoint, Error, GetOptions, Precondition, PutOptions};
 use std::sync::Arc;

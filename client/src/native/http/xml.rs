@@ -30,7 +30,8 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
 /// Parses a ListObjectVersions response into entries and a continuation token.
 ///
 /// Versions and delete markers are parsed separately, which loses their relative order. The entries
-/// are therefore sorted again: by key, then the latest version first, then by date, newest first.
+/// are therefore sorted again by key. Within a key, the latest version comes first, and the others
+/// follow from newest to oldest.
 pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
     for (element_name, is_delete_marker) in [("Version", false), ("DeleteMarker", true)] {

@@ -1,8 +1,9 @@
-//! The caller's side of one request on a link (a gateway connection): sending the request and its
-//! data, and receiving the response.
+//! The caller's side of one request: it sends the request and its data, and receives the response.
+//! A link is a connection to a gateway. A grant gives the gateway RDMA access to client memory for
+//! one request.
 //!
 //! Invariant: dropping a request that was never sent removes it from the link's pending requests,
-//! and releases its grants (the gateway's remote access to client memory).
+//! and releases its grants.
 
 use super::{Link, Reply, RequestEvent, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
@@ -62,8 +63,8 @@ impl Call {
         Ok(())
     }
 
-    /// Sends the request and the object's data in one RDMA WRITE to a slot: a gateway buffer to
-    /// which the client is given write access in advance.
+    /// Sends the request and the object's data to a slot, in one RDMA WRITE. A slot is a gateway
+    /// buffer to which the client is given write access in advance.
     pub(in crate::native) async fn send_in_slot(
         &mut self,
         staging_buffer: Buffer,
@@ -90,8 +91,8 @@ impl Call {
             .remove(&self.request_id);
         match pending {
             Some(pending) => pending.grants,
-            // The receive task has already removed the pending request, and will return its grants
-            // in an event.
+            // The link's receive task has already removed the pending request, and will return its
+            // grants in an event.
             None => loop {
                 match self.event_rx.recv().await {
                     Some(RequestEvent::Reply(reply)) => break reply.grants,
@@ -104,7 +105,8 @@ impl Call {
     }
 
     /// Takes the write grant out of a pending request. Call this once the gateway has switched to a
-    /// direct read: storage nodes then write the data, so the gateway will not use the grant.
+    /// direct read, in which storage nodes write the data. The gateway then no longer uses the
+    /// grant.
     pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
         let mut state = self.link.core.lock_state();
         state
@@ -115,8 +117,8 @@ impl Call {
             .take()
     }
 
-    /// Sends a further message for a request that was already sent, such as a batch's items or a
-    /// direct read's grants.
+    /// Sends an additional message for a request that was already sent. Examples are the items of a
+    /// batch, and the grants for a direct read.
     pub(in crate::native) async fn send_followup(
         &self,
         message: &ToGateway,
@@ -124,7 +126,8 @@ impl Call {
         self.link.send(message).await
     }
 
-    /// Writes a chunk of a push-mode PUT into the gateway's memory, and notifies the gateway.
+    /// Writes one chunk of a `PutMode::Push` PUT into the gateway's memory, and notifies the
+    /// gateway.
     pub(in crate::native) async fn write_chunk(
         &self,
         source: Frozen,
@@ -162,7 +165,8 @@ impl Call {
         }
     }
 
-    /// Waits for the final response. Returns the grants if the connection dies first.
+    /// Waits for the final response. If the connection dies first, returns the request's grants as
+    /// the error.
     pub(in crate::native) async fn wait_for_reply(
         &mut self,
         response_timeout: Duration,

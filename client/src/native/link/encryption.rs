@@ -1,6 +1,6 @@
 //! Binds the connection's encryption to the login, so that a man in the middle can neither read the
 //! traffic nor downgrade it to plaintext. Transport encryption alone prevents neither attack,
-//! because its handshake uses a publicly known key and does not authenticate the peer.
+//! because its handshake does not authenticate the peer. The handshake key is public.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -17,8 +17,8 @@ pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting
         .with_encryption(config.encryption != WireEncryption::Never)
 }
 
-/// Returns the connection's properties that both sides include in their login proofs. Fails if it
-/// detects a downgrade to plaintext.
+/// Returns the connection properties that client and gateway both include in their login proofs.
+/// This ties the login to this connection. Fails if it detects a downgrade to plaintext.
 pub(super) fn transport_binding(
     connection: &Connection,
     peer_greeting: &Greeting,
@@ -38,8 +38,8 @@ pub(super) fn transport_binding(
     ))
 }
 
-/// Returns the customer key to send with requests, if any. Fails if a key is configured and the
-/// connection is not encrypted.
+/// Returns the SSE-C customer key to send with requests, if any. Fails if a key is configured and
+/// the connection is not encrypted.
 pub(super) fn customer_key_to_send(
     connection: &Connection,
     config: &ClientConfig,

@@ -1,4 +1,5 @@
-//! Dispatches a gateway's messages to the pending requests.
+//! The receive task of a gateway connection. It dispatches the gateway's messages to the pending
+//! requests.
 
 use super::{LinkCore, LinkState, PendingRequest, Reply, RequestEvent, verify_and_decode_frame};
 use crate::native::error::Error;
@@ -33,7 +34,7 @@ pub(super) async fn run_receive_loop(core: Arc<LinkCore>, mut frame_verifier: Fr
         },
     ) in pending_requests
     {
-        // If the caller is gone, the grants are dropped with the event.
+        // If the caller has stopped waiting, dropping the event releases the request's memory.
         drop(events.send(RequestEvent::Broken(grants)));
     }
 }
@@ -105,8 +106,8 @@ async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier
                 state.free_slots.extend(slot);
                 state.is_stopping |=
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
-                // `BatchDone` says nothing about the gateway's availability. A batch's
-                // `ItemResults` messages have already updated it.
+                // `BatchDone` says nothing about whether the gateway is available. For a batch,
+                // that was already recorded from its `ItemResults` messages.
                 if !matches!(result, Ok(Response::BatchDone)) {
                     record_availability(&mut state, is_unavailable(&result));
                 }
@@ -119,7 +120,8 @@ async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
-                // If the caller is gone, the grants are dropped with the event.
+                // If the caller has stopped waiting, dropping the event releases the request's
+                // memory.
                 drop(events.send(RequestEvent::Reply(Box::new(Reply {
                     node_transport: fabric,
                     result,
@@ -139,7 +141,8 @@ fn record_availability(state: &mut LinkState, is_unavailable: bool) {
         is_unavailable.then(|| state.unavailable_since.unwrap_or_else(Instant::now));
 }
 
-/// Delivers an event to a request; drops it if the request is unknown or abandoned.
+/// Delivers an event to a pending request. Drops the event if the request is unknown, or if its
+/// caller has stopped waiting.
 fn deliver_event(core: &LinkCore, request_id: u32, event: RequestEvent) {
     if let Some(pending) = core.lock_state().pending_by_id.get(&request_id) {
         drop(pending.event_tx.send(event));

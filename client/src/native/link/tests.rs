@@ -1,5 +1,8 @@
-//! Tests requests that are cancelled or fail while waiting to be sent. To make the timing
-//! deterministic, the tests block all sends by holding the lock on the connection's `sealer`.
+//! Tests a gateway connection (`Link`) against a mock gateway: cancellation, reconnection, timeouts
+//! and split reads.
+//!
+//! Some tests need a request that is still waiting to be sent. They block all sends by holding the
+//! link's `frame_signer` lock.
 
 use super::*;
 use crate::native::{Client, ClientInner, GetOptions, PutOptions, Route, SharedLink};

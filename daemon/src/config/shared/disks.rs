@@ -1,5 +1,5 @@
-//! Expands a node's `disks`, `capacity` and `expanded_disk_ids` options into `[[target]]` sections, one per
-//! disk.
+//! Expands a storage node's `disks`, `capacity` and `disk_ids` options into one `[[target]]`
+//! section per disk. "Target" is the configuration file's word for a disk.
 
 use super::ranges::expand_ranges;
 use anyhow::{Context, Result, bail};
@@ -12,9 +12,9 @@ pub(super) const DISK_ID_RANGE_PER_NODE: u32 = 1000;
 /// Appends one `[[target]]` section to a node's configuration for each directory in its `disks`
 /// option.
 ///
-/// A disk listed in `expanded_disk_ids` must use that id. For the other disks, the node chooses the id.
-/// Their sections carry a preferred id, derived from the last number in the directory's path,
-/// because earlier releases require that id.
+/// A disk listed in `disk_ids` must use the id given there. Any other disk gets its id from the
+/// node at startup. For such a disk, the section holds only a preferred id, derived from the last
+/// number in the directory's path. Earlier releases always used that id.
 pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
     let (disks, capacity, ids) = (
         config.remove("disks"),

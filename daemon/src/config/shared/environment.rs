@@ -1,14 +1,14 @@
-//! Configuration overrides from environment variables, for containers:
-//! `TENFOUR__GATEWAY__POOL=512MiB`.
+//! Configuration overrides from environment variables, such as `TENFOUR__GATEWAY__POOL=512MiB`.
+//! They are intended for containers.
 
 use anyhow::{Context, Result, bail};
 use toml::{Table, Value};
 
 const PREFIX: &str = "TENFOUR__";
 
-/// Applies the `TENFOUR__<ROLE>__<OPTION>` variables of `role`, and all
-/// `TENFOUR__CLUSTER__<OPTION>` variables, to `table`. Within `<OPTION>`, `__` separates a section
-/// from its option, as in `TLS__KEY`.
+/// Sets options in `table` from the variables named `TENFOUR__<ROLE>__<OPTION>` or
+/// `TENFOUR__CLUSTER__<OPTION>`. Variables for roles other than `role` are ignored. In a nested
+/// option, `__` also follows the section name, so TLS__KEY sets `tls.key`.
 pub(super) fn apply_overrides(
     table: &mut Table,
     role: &str,

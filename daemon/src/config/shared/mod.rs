@@ -1,8 +1,9 @@
-//! A configuration file shared by all hosts of a cluster. Each process finds its host's section by
-//! host name.
+//! A configuration file shared by all hosts of a cluster. Each process finds its `[[host]]` section
+//! by host name.
 //!
-//! For each process, the host's section is expanded into the options of a per-process file, so
-//! shared and per-process files accept the same options.
+//! A host runs up to three roles, each in its own process: metadata replica, storage node and
+//! gateway. A process can also have a file of its own (a per-process file). The shared file is
+//! expanded into that format, so both kinds of file accept the same options.
 
 mod disks;
 mod environment;
@@ -27,10 +28,10 @@ pub const DEFAULT_SHARED_FILE_PATH: &str = "/etc/tenfour/cluster.toml";
 const META_PORT: u16 = 9101;
 const NODE_PORT: u16 = 9201;
 const GATEWAY_PORT: u16 = 9000;
-/// Socket on which a node serves the gateway on the same host.
+/// Unix socket on which a storage node serves the gateway that runs on the same host.
 const NODE_SOCKET: &str = "/run/tenfour/node.sock";
 
-/// The configuration type of one role. `ROLE` selects the part of a shared file to read.
+/// The parsed per-process file of one role. `ROLE` selects the part of a shared file to read.
 pub trait ProcessFile: DeserializeOwned {
     /// The role's subcommand name, as in `tenfour node`.
     const ROLE: &'static str;
@@ -83,8 +84,8 @@ struct HostSection {
     gateway: RoleSetting,
 }
 
-/// A role's entry in a host section: either a boolean that enables or disables the role, or a table
-/// of host-specific options, which enables it.
+/// A role's entry in a host section. A boolean enables or disables the role. A table enables the
+/// role and gives its options for this host.
 #[derive(Deserialize, Clone)]
 #[serde(untagged)]
 enum RoleSetting {
@@ -139,7 +140,7 @@ impl Host {
     }
 
     /// Formats the host's address and `port` as `HOST:PORT`. Peers connect to this address even if
-    /// the process listens on a different one.
+    /// the process's `listen` option names a different one.
     pub fn endpoint(&self, port: u16) -> String {
         let host = if self.address.contains(':') {
             format!("[{}]", self.address)
@@ -224,7 +225,7 @@ impl SharedConfig {
             .map(|host| host.id)
     }
 
-    /// Returns the id and host name of every node.
+    /// Returns the id and host name of every storage node.
     pub fn nodes(&self) -> impl Iterator<Item = (u32, &str)> {
         self.hosts.iter().filter_map(|host| {
             let explicit_id = host
@@ -297,8 +298,8 @@ impl SharedConfig {
         cluster
     }
 
-    /// Finds this machine's entry by host name. Failing that, returns the entry whose name is one
-    /// of this machine's IP addresses, if there is exactly one.
+    /// Finds this machine's host by its host name. If no name matches, looks for a host whose name
+    /// is one of this machine's IP addresses. Exactly one such host must exist.
     pub fn this_host(&self) -> Result<&Host> {
         self.find_host(&hostname()).or_else(|error| {
             let mut local_hosts = self.hosts.iter().filter(|host| {
@@ -390,10 +391,10 @@ impl SharedConfig {
                         .into_iter()
                         .for_each(|replica_id| set_default("replaces", Value::Integer(replica_id)));
                 }
-                // The replica on the host with the lowest id bootstraps the cluster. Replaced hosts
-                // are counted, so that this duty never passes to another host. The `bootstrap`
-                // option is ignored once the cluster exists. A replica with an explicit `id` option
-                // is a replacement for a lost one, so it never bootstraps.
+                // The replica on the host with the lowest id bootstraps the cluster. The minimum
+                // includes replaced hosts, so that no other host ever takes over bootstrapping. A
+                // replica with an explicit `id` option replaces a lost one, so it never bootstraps.
+                // Once the cluster exists, the `bootstrap` option is ignored.
                 let lowest_host_id = self
                     .replica_hosts()
                     .chain(&self.replaced_hosts)
@@ -508,8 +509,8 @@ impl HostSection {
     }
 }
 
-/// The host is not configured to run the requested role. This is not a failure, so the service
-/// manager should not restart the process.
+/// The host is not configured to run the requested role. This is not a failure, so systemd should
+/// not restart the process.
 #[derive(Clone, Debug)]
 pub struct RoleNotOnHostError {
     host: String,

@@ -1,4 +1,5 @@
-//! Creates a new cluster's plan, cluster key and root credentials.
+//! Creates the files of a new single-machine cluster: the cluster key, the root credentials and the
+//! plan. The plan (`cluster.toml`) holds the cluster's fixed settings and its nodes.
 
 use super::plan::NODES_MAX;
 use super::{LocalClusterOptions, METADATA_REPLICAS};

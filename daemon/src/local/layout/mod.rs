@@ -63,7 +63,7 @@ pub struct LocalClusterOptions {
     /// Whether nodes accept connections from RDMA clients and send the data of large reads directly
     /// to them, bypassing the gateway.
     pub direct_reads: bool,
-    /// Certificate and key for serving S3 over TLS.
+    /// Certificate and private key for serving S3 over TLS.
     pub tls: Option<TlsFiles>,
     /// Number of nodes in a new cluster; 14 if `None`.
     pub node_count: Option<u32>,
@@ -75,7 +75,7 @@ pub struct LocalClusterOptions {
     pub domain: Option<String>,
     /// Shard transport, node addresses and timeout scale.
     pub fabric: FabricArguments,
-    /// ETag algorithm: `md5` or `fast`.
+    /// Name of the ETag algorithm: "md5" or "fast".
     pub etag: String,
     /// The gateways' erasure encoder: `auto`, `cpu`, `gpu`, or the name of a CPU encoder.
     pub codec: String,
@@ -83,22 +83,22 @@ pub struct LocalClusterOptions {
     pub cache: ByteSize,
     /// Root credentials of a new cluster.
     pub credentials: Option<Credentials>,
-    /// Size of a segment file.
+    /// Size of the segment files in which nodes store shards.
     pub segment: ByteSize,
     /// Interval between metadata backups; 0 disables them.
     pub metadata_backup_every: Period,
-    /// Length of a day in lifecycle rules.
+    /// How long a "day" in lifecycle rules lasts.
     pub lifecycle_day: Period,
     pub encrypt: bool,
     /// Whether SSE-C keys are accepted over plain HTTP.
     pub sse_c_without_tls: bool,
-    /// The requests that may use Signature Version 2: `off`, `presigned` or `on`.
+    /// Which requests may use Signature Version 2: `off` (none), `presigned` (presigned URLs only)
+    /// or `on` (all).
     pub sigv2: String,
-    /// Targets for bucket notifications.
+    /// Destinations for bucket event notifications.
     pub events: Vec<EventsSection>,
     /// Key services for SSE-KMS.
     pub kms: Vec<KmsSection>,
-    /// Path of the audit log.
     pub audit_log: Option<PathBuf>,
     /// Master key file to use instead of the one in the cluster's directory.
     pub master_key_file: Option<PathBuf>,
@@ -366,8 +366,8 @@ impl Layout {
         Ok(endpoints)
     }
 
-    /// Returns a node's `client_listen` option: the node's IP address with port 0 (any free port),
-    /// and a Unix socket.
+    /// Returns a node's `client_listen` option, which says where RDMA clients connect for direct
+    /// reads. It lists the node's IP address with port 0 (any free port), and a Unix socket.
     fn node_client_listen_option(&self, node_id: u32, socket_directory: &Path) -> Vec<String> {
         let hosts = assign_hosts_round_robin(&self.options.fabric.node_addresses, node_id as usize);
         let network_address = hosts
@@ -402,7 +402,8 @@ impl Layout {
                 capacity: Some(self.plan.node_capacity),
                 replace_lost: true,
             }],
-            // Use less than the default, because all nodes share this machine's memory.
+            // Use a smaller shard buffer pool than the default, because all nodes share this
+            // machine's memory.
             staging: ByteSize::mib(96),
             client_listen: if direct_reads {
                 self.node_client_listen_option(node_id, socket_directory)
@@ -514,7 +515,7 @@ pub(crate) fn disk_dir(root: &Path, node_id: u32) -> PathBuf {
     node_dir(root, node_id).join("target")
 }
 
-/// Returns the Unix sockets on which the gateways serve their counters, for the cluster in `root`.
+/// Returns the Unix sockets on which the gateways of the cluster in `root` serve their metrics.
 pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
     let plan = config::read(&root.join("cluster.toml"))?;
     let socket_directory = socket_dir(&root.canonicalize().with_path(root)?, &plan);
@@ -550,9 +551,9 @@ pub fn lock_cluster_dir(root: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Returns the directory for the cluster's Unix sockets: `run` in the cluster's directory or, if
-/// that would make the socket paths too long, `tenfour-<cluster id>` in the system's temporary
-/// directory.
+/// Returns the directory for the cluster's Unix sockets. This is normally `run` in the cluster's
+/// directory. If that would make the socket paths too long, it is `tenfour-<cluster id>` in the
+/// system's temporary directory.
 fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     let run_dir = root.join("run");
     if run_dir.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {

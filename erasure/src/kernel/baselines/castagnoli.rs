@@ -1,5 +1,8 @@
 //! A Reed-Solomon encoder that computes CRC-32C in the same pass as the parity. Benchmarks compare
 //! its speed with that of the production encoder, which computes CRC-64/NVME.
+//!
+//! The CRC is computed by folding. Each step advances a 512-bit state by one vector, using
+//! carry-less multiplication, and XORs the next input vector into it.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -56,9 +59,9 @@ impl Checksum<V> for FoldedCrc32c {
 
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
-        // The CRC's initial value is all ones, XORed into the first 4 bytes of the input. The first
-        // call to `fold` advances the state by one 512-bit vector, so the value is shifted back by
-        // one vector here.
+        // The CRC's initial value is all ones, and must be XORed into the first 4 bytes of the
+        // input. The first call to `fold` advances the state by one 512-bit vector. To compensate,
+        // shift the initial value back by 512 bits.
         const SEED: i64 = multiply_by_x_power(0xffff_ffff << 32, 32 - 512).cast_signed();
         // SAFETY: the CPU supports the instruction set.
         unsafe { from_lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }
@@ -101,7 +104,8 @@ mod with_checksums {
     );
 }
 
-/// Can only be constructed if the CPU supports the required instructions.
+/// The CRC-32C encoder. A value of this type proves that the CPU supports the required
+/// instructions.
 #[derive(Debug)]
 pub(crate) struct Crc32cEncoder(());
 
@@ -116,7 +120,7 @@ impl Crc32cEncoder {
         is_supported.then_some(Self(()))
     }
 
-    /// Encodes one byte range (a checksum block) of the stripe's shards. Returns the CRC-32C of
+    /// Computes the parity for the byte range `block_range` of the shards. Returns the CRC-32C of
     /// that range for each of the 14 shards.
     pub(crate) fn encode_block(
         &self,
@@ -128,8 +132,8 @@ impl Crc32cEncoder {
         check_block(&block_range, common_length(data, parity));
         let data_pointers = data.map(<[u8]>::as_ptr);
         let (parity_pointers, is_aligned) = output_pointers::<V>(parity);
-        // SAFETY: `self` proves CPU support; `block_range` is within all slices; `&mut` rules out
-        // overlap.
+        // SAFETY: `self` exists only if the CPU supports the instructions. `block_range` is within
+        // all slices, and `&mut` rules out overlap.
         unsafe {
             if non_temporal && is_aligned {
                 with_checksums::encode::<true>(&data_pointers, &parity_pointers, block_range)

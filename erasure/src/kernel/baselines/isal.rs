@@ -1,5 +1,5 @@
-//! Benchmark baseline that calls Intel's ISA-L. The shared library is loaded at run time from a
-//! user-supplied path.
+//! Benchmark baseline that calls ISA-L, Intel's library of erasure coding routines. The shared
+//! library is loaded at run time from a user-supplied path.
 
 use std::ffi::c_int;
 use std::fmt;
@@ -44,9 +44,9 @@ impl IsaL {
         Self::load(path, "ec_encode_data", &["ec_init_tables"])
     }
 
-    /// Loads the AVX2 routine, which needs tables in ISA-L's base (non-GFNI) format.
-    /// `ec_init_tables_base` is tried first, because in newer ISA-L versions `ec_init_tables` may
-    /// build GFNI tables.
+    /// Loads the AVX2 routine, which needs lookup tables in ISA-L's base format. In newer ISA-L
+    /// versions, `ec_init_tables` may build tables in the GFNI format instead, so
+    /// `ec_init_tables_base` is preferred.
     pub(crate) fn avx2(path: &Path) -> Result<Self, IsaLLoadError> {
         Self::load(
             path,
@@ -99,7 +99,7 @@ impl IsaL {
             bytes: vec![0; TABLE_BYTES * matrix.len()],
             rows: rows.len(),
         };
-        // SAFETY: for each coefficient, `matrix` has one byte and `tables` has 32 bytes.
+        // SAFETY: `tables` has `TABLE_BYTES` bytes for each byte of `matrix`, as ISA-L requires.
         unsafe {
             (self.init_tables)(
                 DATA_SHARDS as c_int,
@@ -111,8 +111,8 @@ impl IsaL {
         tables
     }
 
-    /// Computes `outputs[n] = Σ rows[n][s] · sources[s]`, for the `rows` that `tables` was built
-    /// from.
+    /// Multiplies `sources` by the matrix that `tables` was built from: `outputs[n] = Σ
+    /// matrix[n][s] · sources[s]`.
     pub(crate) fn product(
         &self,
         tables: &mut IsaLTables,

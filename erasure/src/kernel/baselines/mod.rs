@@ -1,5 +1,5 @@
 //! Baseline encoders that benchmarks compare against, and a huge-page buffer for benchmark data.
-//! Built only with the `bench` feature; the data path does not use this module.
+//! This module is built only with the `bench` feature, and production code does not use it.
 
 #[cfg(target_arch = "x86_64")]
 mod castagnoli;

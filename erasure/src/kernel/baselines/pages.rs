@@ -14,7 +14,7 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 pub(crate) struct Pages {
     mapping: *mut u8,
     mapping_bytes: usize,
-    /// Offset of the first huge page in the mapping.
+    /// Offset of the first 2 MiB boundary in the mapping. The usable bytes start there.
     start_offset: usize,
     usable_bytes: usize,
 }
@@ -34,8 +34,8 @@ impl Pages {
                 MapFlags::PRIVATE,
             )
         }?;
-        // SAFETY: the range is exactly the mapping. If the advice is ignored, only performance
-        // suffers.
+        // SAFETY: the range is exactly the mapping. An error is ignored, because huge pages affect
+        // only performance.
         let _ = unsafe { madvise(mapping, mapping_bytes, Advice::LinuxHugepage) };
         let mapping = mapping.cast::<u8>();
         Ok(Self {
@@ -61,7 +61,8 @@ impl Deref for Pages {
 
 impl DerefMut for Pages {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`; in addition, `self` is borrowed exclusively.
+        // SAFETY: the slice is valid for the same reasons as in `deref`, and `self` is borrowed
+        // exclusively.
         unsafe {
             std::slice::from_raw_parts_mut(self.mapping.add(self.start_offset), self.usable_bytes)
         }

@@ -21,7 +21,8 @@ pub(crate) enum TrafficGenerator {
     Bits512(CpuSupport),
 }
 
-/// Proof of CPU support; only [`TrafficGenerator::all`] constructs it.
+/// Proves that the CPU supports the instructions of a variant. Only [`TrafficGenerator::all`]
+/// constructs it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CpuSupport(());
 
@@ -54,7 +55,8 @@ impl TrafficGenerator {
         let shard_bytes = common_length(sources, outputs);
         let source_pointers = sources.map(<[u8]>::as_ptr);
         let (output_pointers, is_aligned) = output_pointers::<gfni512::V>(outputs);
-        // SAFETY: `self` proves CPU support; all slices are `shard_bytes` long; `&mut` rules out overlap.
+        // SAFETY: `self` exists only if the CPU supports the instructions. All slices are
+        // `shard_bytes` long, and `&mut` rules out overlap.
         unsafe {
             match (self, outputs.len(), non_temporal && is_aligned) {
                 (Self::Bits256(_), 1, false) => {

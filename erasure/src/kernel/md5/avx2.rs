@@ -1,5 +1,5 @@
-//! Multi-stream MD5 with AVX2. Each 32-bit lane of a vector hashes a different stream, so one
-//! vector handles 8 streams, and two handle 16.
+//! MD5 of several independent streams in parallel, with AVX2. Each 32-bit lane of a vector hashes a
+//! different stream. One vector therefore handles 8 streams, and a pair of vectors handles 16.
 
 use std::arch::x86_64::{
     __m256i, _mm256_add_epi32, _mm256_and_si256, _mm256_andnot_si256, _mm256_loadu_si256,
@@ -10,7 +10,7 @@ use std::arch::x86_64::{
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Pair, Words, kernel};
 
-/// Can only be constructed if the CPU supports AVX2.
+/// The AVX2 implementation. A value of this type proves that the CPU supports AVX2.
 #[derive(Debug)]
 pub(crate) struct Avx2(());
 
@@ -85,8 +85,10 @@ impl Words for WordVector {
     }
 
     /// Loads one 64-byte block from each of 8 streams, and transposes the blocks so that vector `i`
-    /// holds word `i` of every stream. The block halves form two 8×8 matrices of words. Each is
-    /// transposed by interleaving words, then word pairs, then vector halves.
+    /// holds word `i` of every stream.
+    ///
+    /// The first halves of the 8 blocks form an 8×8 matrix of words, and so do the second halves.
+    /// Each matrix is transposed by interleaving words, then word pairs, then vector halves.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable.
@@ -102,8 +104,8 @@ impl Words for WordVector {
                         _mm256_loadu_si256(inputs[lane].add(offset + block_half_index * 32).cast());
                     lane += 1;
                 }
-                // After this loop, half `q` of `columns[4*g + w]` holds word `4*q + w` of lanes
-                // `4*g` to `4*g + 3`.
+                // Transpose each group of four streams separately. Afterwards, half `h` of
+                // `columns[4*g + w]` holds word `4*h + w` of the streams in group `g`.
                 let mut columns = rows;
                 let mut first_lane = 0;
                 while first_lane < 8 {

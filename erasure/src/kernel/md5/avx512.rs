@@ -1,5 +1,6 @@
-//! Multi-stream MD5 with AVX-512. Each of a vector's 16 lanes hashes a different stream. Each of
-//! MD5's four round functions, and each rotation, is a single instruction.
+//! MD5 of several independent streams in parallel, with AVX-512. Each of a vector's 16 lanes hashes
+//! a different stream. A rotation takes a single instruction, and so does each of MD5's four round
+//! functions.
 
 use std::arch::x86_64::{
     __m512i, _mm512_add_epi32, _mm512_i32gather_epi32, _mm512_i32scatter_epi32, _mm512_loadu_si512,
@@ -10,7 +11,7 @@ use std::arch::x86_64::{
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
-/// Can only be constructed if the CPU supports AVX-512F.
+/// The AVX-512 implementation. A value of this type proves that the CPU supports AVX-512F.
 #[derive(Debug)]
 pub(crate) struct Avx512(());
 
@@ -91,8 +92,8 @@ impl Words for WordVector {
                 rows[lane] = _mm512_loadu_si512(inputs[lane].add(offset).cast());
                 lane += 1;
             }
-            // After this loop, quarter `q` of `columns[4*g + w]` holds word `4*q + w` of lanes
-            // `4*g` to `4*g + 3`.
+            // Transpose each group of four streams separately. Afterwards, quarter `q` of
+            // `columns[4*g + w]` holds word `4*q + w` of the streams in group `g`.
             let mut columns = rows;
             let mut first_lane = 0;
             while first_lane < 16 {

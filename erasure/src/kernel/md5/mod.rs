@@ -1,5 +1,5 @@
-//! The MD5 compression function, for one stream or for many in parallel, with one stream per vector
-//! lane.
+//! The MD5 compression function, for one stream or for many streams in parallel. Each stream uses
+//! one lane of a SIMD vector. A kernel is the implementation for one instruction set.
 //!
 //! Hashing a single stream is limited by the latency of MD5's 64 dependent steps, not by
 //! throughput. A vector can therefore process 8 or 16 streams in the time that one stream takes.
@@ -7,7 +7,7 @@
 //! The suffixes of `add_f`, `add_g`, `add_h` and `add_i` refer to the round functions F, G, H and I
 //! of RFC 1321.
 //!
-//! Avoid closures here: a closure would be compiled without the target features of the function
+//! Avoid closures here. A closure would be compiled without the target features of the function
 //! that it is inlined into.
 
 #[cfg(target_arch = "x86_64")]
@@ -33,7 +33,7 @@ pub(crate) use {avx2::Avx2, avx512::Avx512};
 /// The MD5 state (chaining value) of one stream: the words a, b, c and d.
 pub(crate) type Chain = [u32; 4];
 
-/// Maximum number of streams that any SIMD implementation (kernel) processes in parallel.
+/// Maximum number of streams that any kernel processes in parallel.
 pub(crate) const LANES_MAX: usize = 16;
 /// MD5 block size.
 pub(crate) const BLOCK_BYTES: usize = 64;
@@ -45,11 +45,13 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     fn name(&self) -> &'static str;
     /// Returns the number of streams processed in parallel.
     fn lanes(&self) -> usize;
-    /// Returns the minimum number of streams for which the kernel beats sequential hashing.
+    /// Returns the minimum number of streams for which the kernel is faster than hashing the
+    /// streams one after another.
     fn min_streams(&self) -> usize;
     /// Runs the compression function over each input, and updates the corresponding MD5 state.
+    ///
     /// Panics unless there is one state per input and at most one input per lane. Also panics
-    /// unless all inputs have the same length, a multiple of 64 bytes.
+    /// unless all inputs have the same length, and that length is a multiple of 64 bytes.
     fn advance(&self, stream_states: &mut [Chain], inputs: &[&[u8]]);
 }
 
@@ -139,10 +141,11 @@ trait Words: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self;
-    /// Returns `self + f(b, c, d)`, where `f` is MD5's first round function. `add_g`, `add_h` and
-    /// `add_i` do the same for the other rounds. `b` is the result of the previous step, so it is
-    /// the last operand to become available. For that reason, implementations minimize the
-    /// operations that depend on `b`.
+    /// Returns `self + F(b, c, d)`, where `F` is the function of MD5's first round. `add_g`,
+    /// `add_h` and `add_i` do the same for the other rounds.
+    ///
+    /// `b` is the result of the previous step, so it is the last operand to become available.
+    /// Implementations therefore minimize the number of operations that depend on `b`.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
@@ -156,12 +159,12 @@ trait Words: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self;
-    /// Loads the 64-byte block at `offset` of each input, transposed: vector `n` of the result
-    /// holds word `n` of every stream.
+    /// Loads the 64-byte block at `offset` of each input, and transposes the blocks. Vector `n` of
+    /// the result holds word `n` of every stream.
     ///
     /// # Safety
-    /// The CPU must support the instruction set, and 64 bytes at `offset` from each of the first
-    /// `LANES` inputs must be readable.
+    /// The CPU must support the instruction set. Each of the first `LANES` inputs must have 64
+    /// readable bytes at `offset`.
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
     /// Loads one of the four MD5 state words from each of the first `LANES` streams, one stream per
     /// lane.
@@ -176,8 +179,8 @@ trait Words: Copy {
     unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize);
 }
 
-/// Two vectors used as one. This doubles the lane count, and each vector's instructions hide the
-/// other's latency.
+/// Two vectors used as one, which doubles the lane count. While one vector waits for a result, the
+/// CPU executes the other vector's instructions.
 #[derive(Clone, Copy)]
 struct Pair<W>(W, W);
 
@@ -276,7 +279,7 @@ impl<W: Words> Words for Pair<W> {
     }
 }
 
-/// Runs one MD5 round: 16 steps, as four groups of four. Each group updates every state word once.
+/// Runs one MD5 round. A round has 16 steps, which update the four state words in turn.
 macro_rules! md5_round {
     ($function:ident, $chain:ident, $words:ident, $first_step:expr, $word_index:expr, $($state_word:tt: $rotation:literal),*) => {
         let mut step = 0;
@@ -352,8 +355,9 @@ unsafe fn advance<W: Words>(
     }
 }
 
-/// Updates the MD5 state of one stream with whole blocks, like [`compress`]. Also returns the
-/// CRC-64/NVME of the stream so far, where `previous_crc` is the CRC of the bytes before `blocks`.
+/// Updates the MD5 state of one stream, like [`compress`], and returns the stream's CRC-64/NVME up
+/// to the end of `blocks`. `blocks` must consist of whole MD5 blocks. `previous_crc` is the CRC of
+/// the bytes before `blocks`.
 pub(crate) fn compress_with_crc(md5_state: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
@@ -364,8 +368,8 @@ pub(crate) fn compress_with_crc(md5_state: &mut Chain, blocks: &[u8], previous_c
     crc64_combine(previous_crc, crc64(blocks), blocks.len() as u64)
 }
 
-/// Validates the lengths, pads the inputs to `LANES_MAX` lanes, and calls the given function to
-/// compress them. Unused lanes process the first stream's data, and their results are discarded.
+/// Validates the input lengths, pads the list of inputs to `LANES_MAX` entries, and calls
+/// `compress_lanes`. Unused lanes process the first stream's data, and their results are discarded.
 fn advance_padded_lanes(
     lane_count: usize,
     stream_states: &mut [Chain],
@@ -413,12 +417,11 @@ fn advance_padded_lanes(
     }
 }
 
-/// Defines the MD5 kernel for an instruction set. The type `$kernel` must only be constructible if
-/// the CPU has the required features.
+/// Defines the MD5 kernel for an instruction set. The calling module must construct `$kernel` only
+/// if the CPU has the required features.
 ///
-/// The kernel uses the vector type `$narrow` if all streams fit into its lanes, and `$wide`
-/// otherwise. `$min_streams` is the minimum number of streams for which the kernel beats sequential
-/// hashing.
+/// The kernel uses the vector type `$narrow` if that type has a lane for every stream, and `$wide`
+/// otherwise. `$min_streams` is the value that [`Kernel::min_streams`] returns.
 macro_rules! kernel {
     ($kernel:ident, $name:literal, $narrow:ty, $wide:ty, min_streams $min_streams:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?
@@ -427,7 +430,8 @@ macro_rules! kernel {
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
             block_count: usize,
         ) {
-            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
+            // SAFETY: the caller meets the requirements of `advance`, and the target features are
+            // enabled.
             unsafe { $crate::kernel::md5::advance::<$narrow>(chains, inputs, block_count) }
         }
 
@@ -437,7 +441,8 @@ macro_rules! kernel {
             inputs: &[*const u8; $crate::kernel::md5::LANES_MAX],
             block_count: usize,
         ) {
-            // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
+            // SAFETY: the caller meets the requirements of `advance`, and the target features are
+            // enabled.
             unsafe { $crate::kernel::md5::advance::<$wide>(chains, inputs, block_count) }
         }
 
@@ -457,8 +462,8 @@ macro_rules! kernel {
             fn advance(&self, chains: &mut [$crate::kernel::md5::Chain], inputs: &[&[u8]]) {
                 let fits_narrow_vector = inputs.len() <= <$narrow as $crate::kernel::md5::Words>::LANES;
                 $crate::kernel::md5::advance_padded_lanes(self.lanes(), chains, inputs, |chains, inputs, block_count| {
-                    // SAFETY: `self` proves CPU support; every pointer comes from a slice of
-                    // `64 * block_count` bytes.
+                    // SAFETY: `self` exists only if the CPU has the features. Every pointer comes
+                    // from a slice of `64 * block_count` bytes.
                     unsafe {
                         if fits_narrow_vector {
                             advance_narrow(chains, inputs, block_count);

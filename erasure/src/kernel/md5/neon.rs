@@ -1,9 +1,10 @@
-//! Multi-stream MD5 with NEON: 16 streams in four vectors, one stream per lane.
+//! MD5 of up to 16 independent streams in parallel, with NEON. Four vectors of four lanes each hash
+//! one stream per lane.
 //!
 //! Processing four vectors takes no longer than processing one, because a single vector is limited
-//! by the latency of its dependent instructions. With at most four streams, general-purpose
-//! registers are twice as fast as NEON, so the kernel uses those instead. Both estimates come from
-//! LLVM's scheduling models of Neoverse V2 and N1, and were not measured on hardware.
+//! by the latency of its dependent instructions. For at most four streams, general-purpose
+//! registers are twice as fast as NEON, so they are used instead. Both estimates come from LLVM's
+//! scheduling models of Neoverse V2 and N1, and were not measured on hardware.
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,
@@ -14,7 +15,7 @@ use std::arch::aarch64::{
 use super::portable::Lanes;
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Pair, Words, kernel};
 
-/// Can only be constructed if the CPU supports NEON.
+/// The NEON implementation. A value of this type proves that the CPU supports NEON.
 #[derive(Debug)]
 pub(crate) struct Neon(());
 
@@ -73,12 +74,14 @@ impl Words for WordVector {
     }
 
     /// Loads one 64-byte block from each of 4 streams, and transposes the blocks so that vector `i`
-    /// holds word `i` of every stream. The blocks form four 4×4 matrices of words. Each is
-    /// transposed by interleaving words, then word pairs.
+    /// holds word `i` of every stream.
+    ///
+    /// Each iteration takes the next four words of every stream, which form a 4×4 matrix. It
+    /// transposes that matrix by interleaving words, then word pairs.
     #[inline(always)]
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
-        // SAFETY: the CPU supports the instruction set and 64 bytes of each input are readable; the
-        // loads need no alignment.
+        // SAFETY: the CPU supports the instruction set, and 64 bytes of each input are readable.
+        // The loads need no alignment.
         unsafe {
             let mut words = [Self::splat(0); BLOCK_WORDS];
             let mut word_index = 0;

@@ -1,10 +1,10 @@
-//! Portable MD5 without intrinsics, for one stream or for four streams in parallel. One stream runs
-//! in general-purpose registers. Four streams run either in auto-vectorized code, or in
-//! general-purpose registers if the architecture has enough of them.
+//! Portable MD5 without intrinsics, for one stream or for four streams in parallel. A single stream
+//! is hashed in general-purpose registers. For four streams, the compiler either auto-vectorizes
+//! the code, or uses general-purpose registers if the architecture has enough of them.
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
-/// A kernel that hashes four streams in parallel on any processor.
+/// The MD5 implementation that hashes four streams in parallel on any processor.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Portable4;
 

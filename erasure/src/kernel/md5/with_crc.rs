@@ -1,5 +1,6 @@
-//! MD5 and CRC-64/NVME of one stream in a single pass. MD5's dependent steps leave most execution
-//! units idle, so those units compute the CRC at the same time.
+//! Computes the MD5 and the CRC-64/NVME of one stream in a single pass. Each MD5 step depends on
+//! the previous one, which leaves most of the CPU's execution units idle. Those units compute the
+//! CRC at the same time.
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_loadu_si128, _mm_set_epi64x, _mm_setzero_si128,
@@ -10,7 +11,7 @@ use super::portable::Lanes;
 use super::{BLOCK_BYTES, Chain, LANES_MAX, advance};
 use crate::kernel::x86::crc64::{fold_constants, reduce_to_crc};
 
-/// Bytes folded into the CRC per step.
+/// Number of input bytes that one carry-less multiplication step folds into the CRC state.
 const FOLD_BYTES: usize = size_of::<__m128i>();
 
 /// Updates the MD5 state with the whole blocks of `input`, which must contain at least one block.
@@ -28,8 +29,8 @@ pub(super) unsafe fn compress_and_fold_crc(
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut lane_states = [*md5_state; LANES_MAX];
     let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
-    // To continue the previous CRC, XOR its complement into the first 8 bytes of the input. The
-    // complement undoes that CRC's final inversion.
+    // To continue from `previous_crc`, XOR its complement into the first 8 bytes of the input. A
+    // CRC-64/NVME ends by inverting all bits, and the complement undoes that inversion.
     let (mut crc_state, mut first_chunk_xor) = (
         _mm_setzero_si128(),
         _mm_set_epi64x(0, (!previous_crc).cast_signed()),

@@ -1,6 +1,6 @@
-//! The Reed-Solomon kernel for AVX2. It multiplies in GF(2^8) with shuffle instructions, which look
-//! up the products of each byte's two nibbles in tables. If the CPU has VPCLMULQDQ, the kernel also
-//! computes block CRCs while the data is in registers.
+//! The Reed-Solomon kernel for AVX2. To multiply a byte by a constant in GF(2^8), it looks up each
+//! of the byte's two nibbles in a table of products, using a shuffle instruction. If the CPU has
+//! VPCLMULQDQ, the kernel also computes the shards' CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m128i, __m256i, _mm_loadu_si128, _mm_sfence, _mm256_and_si256, _mm256_broadcastsi128_si256,
@@ -13,7 +13,7 @@ use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 use crate::kernel::x86::crc256::{self, Folded};
 
-/// Can only be constructed if the CPU supports AVX2.
+/// The AVX2 kernel. A value of this type proves that the CPU supports AVX2.
 #[derive(Debug)]
 pub(super) struct Avx2 {
     /// Whether the CPU also supports VPCLMULQDQ.
@@ -38,7 +38,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [__m256i; 2] {
         let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
-        // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
+        // SAFETY: the CPU supports the instruction set, and each table is 16 bytes long.
         unsafe {
             let low_nibble_table = _mm_loadu_si128(low_nibble_table.as_ptr().cast::<__m128i>());
             let high_nibble_table = _mm_loadu_si128(high_nibble_table.as_ptr().cast::<__m128i>());

@@ -1,5 +1,7 @@
-//! CRC-64/NVME by folding (carry-less multiplication) in 32-byte registers, with one register of
-//! state per shard. For processors that have VPCLMULQDQ but no AVX-512.
+//! CRC-64/NVME in 256-bit registers, for processors that have VPCLMULQDQ but no AVX-512.
+//!
+//! Each shard has one register of CRC state. A fold advances that state by one vector, using
+//! carry-less multiplication, and XORs the shard's next vector into it.
 
 use std::arch::x86_64::{
     __m256i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_clmulepi64_epi128,
@@ -9,7 +11,8 @@ use std::arch::x86_64::{
 use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64;
 
-/// Whether the CPU supports VPCLMULQDQ and PCLMULQDQ. The caller must check for AVX2.
+/// Whether the CPU supports VPCLMULQDQ and PCLMULQDQ. This module also needs AVX2, which the caller
+/// must check for.
 pub(super) fn detect() -> bool {
     is_x86_feature_detected!("vpclmulqdq") && is_x86_feature_detected!("pclmulqdq")
 }
@@ -19,7 +22,7 @@ pub(super) trait Register256: Vector {
     fn register(self) -> __m256i;
 }
 
-/// The CRC-64/NVME checksum, with its folding constants.
+/// Computes CRC-64/NVME by folding.
 #[derive(Clone, Copy)]
 pub(super) struct Folded {
     fold_constants: __m256i,
@@ -54,7 +57,7 @@ impl<V: Register256> Checksum<V> for Folded {
     unsafe fn finish(self, state: __m256i) -> u64 {
         const FINAL_CONSTANTS: [[i64; 2]; 2] =
             [crc64::fold_constants(128), crc64::fold_constants(0)];
-        // SAFETY: the CPU supports the instruction set; that implies PCLMULQDQ and SSE2.
+        // SAFETY: the CPU supports the instruction set, which implies PCLMULQDQ and SSE2.
         unsafe {
             let folded_state =
                 fold_step(state, from_lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
@@ -75,8 +78,8 @@ unsafe fn from_lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
 }
 
 /// Folds the next input vector into the CRC state. Each 128-bit lane of `state` is multiplied by
-/// `x^n` modulo the CRC polynomial, where `n` is the bit count that `fold_constants` was computed
-/// for. `next_vector` is then XORed into the result.
+/// `x^n` modulo the CRC polynomial, and `next_vector` is XORed into the result. `n` is the distance
+/// in bits for which `fold_constants` was computed.
 ///
 /// # Safety
 /// The CPU must support AVX2 and VPCLMULQDQ.

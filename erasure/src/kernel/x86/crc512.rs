@@ -1,5 +1,7 @@
-//! CRC-64/NVME by folding (carry-less multiplication) in 64-byte registers, with one register of
-//! state per shard.
+//! CRC-64/NVME in 512-bit registers.
+//!
+//! Each shard has one register of CRC state. A fold advances that state by one vector, using
+//! carry-less multiplication, and XORs the shard's next vector into it.
 
 use std::arch::x86_64::{
     __m128i, __m512i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_extracti128_si256,
@@ -15,7 +17,7 @@ pub(in crate::kernel) trait Register512: Vector {
     fn register(self) -> __m512i;
 }
 
-/// The CRC-64/NVME checksum, with its folding constants.
+/// Computes CRC-64/NVME by folding.
 #[derive(Clone, Copy)]
 pub(in crate::kernel) struct Folded {
     fold_constants: __m512i,
@@ -54,7 +56,7 @@ impl<V: Register512> Checksum<V> for Folded {
             crc64::fold_constants(128),
             crc64::fold_constants(0),
         ];
-        // SAFETY: the CPU supports the instruction set; that implies PCLMULQDQ and SSE2.
+        // SAFETY: the CPU supports the instruction set, which implies PCLMULQDQ and SSE2.
         unsafe {
             crc64::reduce_to_crc(xor_lanes(fold_step(
                 state,
@@ -76,8 +78,8 @@ pub(in crate::kernel) unsafe fn from_lanes(
 }
 
 /// Folds the next input vector into the CRC state. Each 128-bit lane of `state` is multiplied by
-/// `x^n` modulo the CRC polynomial, where `n` is the bit count that `fold_constants` was computed
-/// for. `next_vector` is then XORed into the result.
+/// `x^n` modulo the CRC polynomial, and `next_vector` is XORed into the result. `n` is the distance
+/// in bits for which `fold_constants` was computed.
 ///
 /// # Safety
 /// The CPU must support AVX-512F and VPCLMULQDQ.

@@ -1,13 +1,15 @@
-//! CRC-64/NVME by carry-less multiplication: the folding constants and the final reduction.
+//! Constants and the final reduction for computing CRC-64/NVME by carry-less multiplication.
 //!
-//! Folding reduces a message of any length to one vector that has the same remainder modulo the
-//! polynomial. The caller keeps that vector in a register.
+//! The caller first folds the message. Folding reduces a message of any length to one vector that
+//! has the same remainder modulo the polynomial. `reduce_to_crc` then computes the CRC from the
+//! folded value.
 //!
-//! As in the CRC itself, values are bit-reflected: bit 0 of the first byte is the first bit of the
-//! message, and is the coefficient of the highest power. The carry-less product of two reflected
-//! numbers is off by one bit position. To compensate, each constant uses a power of `x` that is
-//! lower by one (Gopal et al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ",
-//! 2009).
+//! As in the CRC itself, values are bit-reflected. Bit 0 of the first byte is the first bit of the
+//! message, and is the coefficient of the highest power.
+//!
+//! The carry-less product of two reflected numbers is off by one bit position. To compensate, each
+//! constant uses a power of `x` that is lower by one (Gopal et al., "Fast CRC Computation for
+//! Generic Polynomials Using PCLMULQDQ", 2009).
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_unpackhi_epi64,
@@ -46,9 +48,11 @@ pub(in crate::kernel) const fn fold_constants(distance_bits: i32) -> [i64; 2] {
     ]
 }
 
-/// Returns the initial folding state. The CRC's initial value is all ones, XORed into the first 8
-/// bytes of the message. The first fold advances the state by `vector_bits` bits, so the value is
-/// shifted back by that many bits here.
+/// Returns the initial folding state for vectors of `vector_bits` bits.
+///
+/// The CRC's initial value is all ones, and must be XORed into the first 8 bytes of the message.
+/// The first fold advances the state by `vector_bits` bits. To compensate, this function shifts the
+/// initial value back by that many bits.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     multiply_by_x_power(u64::MAX, -vector_bits).cast_signed()
 }
@@ -57,8 +61,8 @@ pub(super) const fn seed(vector_bits: i32) -> i64 {
 const BARRETT_QUOTIENT: u64 = barrett_quotient();
 
 const fn barrett_quotient() -> u64 {
-    // Long division. After the first step the dividend is x^64, which reduces to the polynomial
-    // itself.
+    // Polynomial long division. The first step is skipped, because its remainder is known: `x^64`
+    // modulo the polynomial is `POLYNOMIAL`.
     let mut remainder = POLYNOMIAL;
     let mut quotient = 0;
     let mut bit_index = 0;
@@ -72,14 +76,14 @@ const fn barrett_quotient() -> u64 {
     quotient
 }
 
-/// Turns a 128-bit folded state into the CRC: Barrett reduction to 64 bits, then the final
-/// complement.
+/// Computes the CRC from a 128-bit folded state. Reduces the state to 64 bits with Barrett's
+/// method, and then inverts all bits, as CRC-64/NVME requires.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn reduce_to_crc(folded_state: __m128i) -> u64 {
-    // SAFETY: guaranteed by the caller; every x86-64 processor has SSE2.
+    // SAFETY: the caller guarantees PCLMULQDQ, and every x86-64 processor has SSE2.
     unsafe {
         let [first_half, second_half] = split_halves(folded_state);
         let [overflow_terms, low_terms] = carryless_multiply(

@@ -1,5 +1,6 @@
-//! The Reed-Solomon kernel for 256-bit GFNI, which multiplies in GF(2^8) with a single instruction.
-//! If the CPU has VPCLMULQDQ, the kernel also computes block CRCs while the data is in registers.
+//! The Reed-Solomon kernel for 256-bit GFNI (Galois Field New Instructions), which multiplies in
+//! GF(2^8) with a single instruction. If the CPU has VPCLMULQDQ, the kernel also computes the
+//! shards' CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m256i, _mm_sfence, _mm256_gf2p8affine_epi64_epi8, _mm256_loadu_si256, _mm256_set1_epi64x,
@@ -11,7 +12,7 @@ use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 use crate::kernel::x86::crc256::{self, Folded};
 
-/// Can only be constructed if the CPU supports AVX2 and GFNI.
+/// The 256-bit GFNI kernel. A value of this type proves that the CPU supports AVX2 and GFNI.
 #[derive(Debug)]
 pub(super) struct Gfni256 {
     /// Whether the CPU also supports VPCLMULQDQ.

@@ -1,5 +1,6 @@
-//! The Reed-Solomon kernel for 512-bit GFNI, which multiplies in GF(2^8) with a single instruction.
-//! If the CPU has VPCLMULQDQ, the kernel also computes block CRCs while the data is in registers.
+//! The Reed-Solomon kernel for 512-bit GFNI (Galois Field New Instructions), which multiplies in
+//! GF(2^8) with a single instruction. If the CPU has VPCLMULQDQ, the kernel also computes the
+//! shards' CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m512i, _mm_sfence, _mm512_gf2p8affine_epi64_epi8, _mm512_loadu_si512, _mm512_set1_epi64,
@@ -11,7 +12,8 @@ use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 use crate::kernel::x86::crc512::{self, Folded};
 
-/// Can only be constructed if the CPU supports AVX-512 (F, BW) and GFNI.
+/// The 512-bit GFNI kernel. A value of this type proves that the CPU supports AVX-512F, AVX-512BW
+/// and GFNI.
 #[derive(Debug)]
 pub(super) struct Gfni512 {
     /// Whether the CPU also supports VPCLMULQDQ.

@@ -1,10 +1,12 @@
-//! The Reed-Solomon kernels for x86-64. Two use GFNI (512-bit and 256-bit), and two use shuffles
-//! (AVX2 and SSSE3).
+//! The Reed-Solomon kernels for x86-64. Two use GFNI, the Galois Field New Instructions, with
+//! 512-bit and 256-bit vectors. The other two use the shuffle instructions of AVX2 and SSSE3.
 //!
-//! With GFNI, multiplying by a constant in GF(2^8) is one `gf2p8affineqb` with that constant's bit
-//! matrix. (`gf2p8mulb` cannot be used, because it has a different field polynomial.) Without GFNI,
-//! two shuffles look up the products of the constant with each byte's two nibbles (Plank, Greenan,
-//! Miller, "Screaming Fast Galois Field Arithmetic Using Intel SIMD Instructions", FAST 2013).
+//! With GFNI, a single `gf2p8affineqb` multiplies by a constant in GF(2^8), given that constant as
+//! a bit matrix. `gf2p8mulb` cannot be used, because it has a different field polynomial.
+//!
+//! Without GFNI, each of a byte's two nibbles is looked up in a table of products with a shuffle
+//! (Plank, Greenan, Miller, "Screaming Fast Galois Field Arithmetic Using Intel SIMD Instructions",
+//! FAST 2013).
 
 pub(super) mod avx2;
 mod crc256;

@@ -1,6 +1,6 @@
-//! The Reed-Solomon kernel for SSSE3, used on CPUs without AVX2 or GFNI. It multiplies in GF(2^8)
-//! with 128-bit shuffle instructions, which look up the products of each byte's two nibbles in
-//! tables.
+//! The Reed-Solomon kernel for SSSE3, used on CPUs without AVX2. To multiply a byte by a constant
+//! in GF(2^8), it looks up each of the byte's two nibbles in a table of products, using a 128-bit
+//! shuffle instruction.
 
 use std::arch::x86_64::{
     __m128i, _mm_and_si128, _mm_loadu_si128, _mm_set1_epi8, _mm_sfence, _mm_shuffle_epi8,
@@ -11,7 +11,7 @@ use crate::field::NIBBLE_TABLES;
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
 
-/// Can only be constructed if the CPU supports SSSE3.
+/// The SSSE3 kernel. A value of this type proves that the CPU supports SSSE3.
 #[derive(Debug)]
 pub(super) struct Ssse3(());
 
@@ -31,7 +31,7 @@ impl Vector for V {
     #[inline(always)]
     unsafe fn factor(constant: u8) -> [__m128i; 2] {
         let [low_nibble_table, high_nibble_table] = &NIBBLE_TABLES[usize::from(constant)];
-        // SAFETY: the CPU supports the instruction set; the tables are 16 bytes.
+        // SAFETY: the CPU supports the instruction set, and each table is 16 bytes long.
         unsafe {
             [
                 _mm_loadu_si128(low_nibble_table.as_ptr().cast()),

@@ -13,8 +13,8 @@ pub(super) struct FullBackupTask {
     task: JoinSet<Result<BackupInfo, BackupError>>,
     /// 0 until the number is allocated.
     backup_number: Arc<AtomicU64>,
-    /// Whether the backup runs at the low background rate. True if incremental backups were
-    /// possible when the backup started.
+    /// Whether the backup runs at the low background rate. It does if incremental backups were
+    /// possible when it started, because those keep the backups current in the meantime.
     is_throttled: bool,
 }
 

@@ -1,14 +1,14 @@
-//! The backup hold: keeps the object data referenced by the newest metadata backup readable,
-//! independently of any one gateway.
+//! The backup hold keeps the object data that the newest metadata backup references from being
+//! garbage collected. It does not depend on any one gateway.
 //!
-//! Without this hold, an object overwritten or deleted since the backup would be unrecoverable
-//! after a loss of the metadata: the object's new version is not in the backup, and its old data
-//! would have been garbage collected.
+//! Suppose that an object is overwritten after a backup, and then the metadata is lost. The
+//! object's new version is not in the backup. Without the hold, its old data would be gone too.
 //!
-//! A dedicated lease ([`BACKUP_LEASE_HOLDER`]) therefore acts like a reader that started before the
-//! backup's snapshot. In each metadata group, the lease has a watermark, which is a Raft log index.
-//! Only data that was replaced or deleted before the watermark may be collected. When another
-//! backup completes, the watermarks advance to that backup's log indexes.
+//! The hold is a dedicated lease from the metadata service ([`BACKUP_LEASE_HOLDER`]). It acts like
+//! a reader that started before the backup's snapshot. In each metadata group, the lease has a
+//! watermark, which is a Raft log index. Only data that was replaced or deleted before the
+//! watermark may be collected. When another backup completes, the watermarks advance to that
+//! backup's log indexes.
 //!
 //! If no backup completes for a long time, or a disk is full, the lease is ended to free space. The
 //! next backup creates a new lease.
@@ -90,10 +90,10 @@ impl BackupHold {
 }
 
 /// Ensures that the lease exists, so that replaced data is held from now on. Must be called before
-/// a backup's snapshot.
+/// a backup's snapshot is taken.
 ///
-/// If two backups start concurrently and both find no lease, both create one, and granting the
-/// second ends the first. Some data that the earlier backup references may then be garbage
+/// Two backups that start concurrently may both find no lease, and both create one. Granting the
+/// second lease ends the first. Some data that the earlier backup references may then be garbage
 /// collected. The next backup is not affected.
 pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     if let Some(lease_id) = find_backup_lease(gateway).await?

@@ -1,10 +1,12 @@
-//! Schedules periodic metadata backups across all gateways. Also manages the backup hold, which
-//! keeps deleted data that the newest backup references from being garbage collected.
+//! Schedules periodic metadata backups across all gateways. Also manages the backup hold. The hold
+//! keeps deleted object data from being garbage collected while the newest backup references it.
 //!
 //! Every gateway polls, and starts a backup if the newest one is too old. If several gateways do so
-//! at once, metadata group 0 accepts only one of the backups. Clock errors can therefore only make
-//! a backup early or late. From cluster feature level 3 on, periodic backups are incremental, and
-//! an occasional full backup runs alongside them.
+//! at once, the metadata service accepts only one of the backups. Clock errors can therefore only
+//! make a backup early or late.
+//!
+//! From cluster feature level 3 on, periodic backups are incremental, and an occasional full backup
+//! runs alongside them.
 
 use super::BackupError;
 use super::full::FullBackupTask;
@@ -26,12 +28,11 @@ const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(200), Duration::from_secs(60));
 /// Interval between checks for full disks.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many backup intervals without a new backup, the deleted data that is retained for the
-/// newest backup is released.
+/// The backup hold is released after this many backup intervals without a new backup.
 const HOLD_MAX_INTERVALS: u32 = 6;
-/// A full backup's timeout is multiplied by the number of consecutive attempts that did not
-/// complete, up to this factor. With a fixed timeout, a backup that is slower than expected would
-/// never complete.
+/// Limit on the growth of a full backup's timeout. The timeout is multiplied by the number of
+/// consecutive attempts that did not complete, up to this factor. With a fixed timeout, a backup
+/// that is slower than expected would never complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// Lowest expected backup rate, in bytes per second. Used to compute how long to wait for another
 /// gateway's backup to finish.
@@ -50,9 +51,10 @@ impl Drop for BackupScheduler {
 }
 
 impl Gateway {
-    /// Starts a task that takes a metadata backup about every `backup_interval`. With a zero interval, the
-    /// task only manages the data held for manual backups. Each backup stays restorable for at
-    /// least `retention`, unless that would require keeping too many full backups.
+    /// Starts a task that takes a metadata backup about every `backup_interval`. With a zero
+    /// interval, the task takes no backups, and only manages the backup hold for manual ones. Each
+    /// backup stays restorable for at least `retention`, unless that would require keeping too many
+    /// full backups.
     pub fn schedule_backups(
         &self,
         backup_interval: Duration,
@@ -83,7 +85,6 @@ impl Gateway {
 
 struct SchedulerTask {
     gateway: Gateway,
-    /// Whether automatic backups are enabled.
     is_enabled: bool,
     retention: Duration,
     observed_backups: ObservedBackups,
@@ -176,8 +177,8 @@ impl SchedulerTask {
         if can_take_incremental && self.observed_backups.is_backup_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series).await {
                 Ok(Some(_)) => {}
-                // The newest backup is not a usable base, so a full backup is needed, unless
-                // another gateway has taken a newer backup in the meantime.
+                // The newest backup is not a usable base. A later poll starts a full backup, unless
+                // another gateway has taken a newer backup by then.
                 Ok(None) => self.unusable_base_number = newest_number,
                 Err(error) => {
                     self.handle_backup_result(backups.last_started_number + 1, Some(error));
@@ -243,9 +244,11 @@ impl SchedulerTask {
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
-    /// Advances the backup hold to the newest backup, or releases the hold if that backup is older
-    /// than `HOLD_MAX_INTERVALS` intervals. Failed attempts also leave a hold behind. If no backup
-    /// has ever completed, that hold is released after the same period.
+    /// Advances the backup hold to the newest backup. Releases the hold instead if that backup is
+    /// older than `HOLD_MAX_INTERVALS` intervals.
+    ///
+    /// A failed attempt also creates a hold. If no backup has ever completed, that hold is released
+    /// after the same period.
     async fn update_backup_hold(&mut self, series: &SeriesStatus) {
         let (now, backups) = (Instant::now(), &series.backup_series.backups);
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);
@@ -374,13 +377,13 @@ impl ObservedBackups {
             && is_within_timeout
     }
 
-    /// Whether the newest complete backup is recent enough for its data to be held.
+    /// Whether the newest complete backup is recent enough to keep the backup hold for it.
     fn is_newest_backup_recent(&self, now: Instant) -> bool {
         now - self.newest_complete.1 < self.backup_interval * HOLD_MAX_INTERVALS
     }
 
-    /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
-    /// last backup.
+    /// Whether some gateway appears to be taking a backup. An unfinished backup is presumed
+    /// abandoned after a timeout, which grows with the size of the newest backup.
     fn is_backup_in_progress(&self, backups: &BackupCatalog, now: Instant) -> bool {
         let newest_backup_bytes = backups.newest().map_or(0, |backup| backup.bytes);
         let timeout = self.backup_interval

@@ -3,8 +3,8 @@
 //!
 //! A *series* is a chain of backups in which each incremental backup (increment) builds on the
 //! previous backup. Full backups are throttled, so that clients do not notice them. Increments
-//! continue while a full backup runs. Once that backup completes, a restore starts from it, and
-//! applies the increments with newer snapshots.
+//! continue while a full backup runs. Once the full backup completes, a restore starts from it, and
+//! then applies the increments that were taken after its snapshot.
 
 use super::backup_log_indexes;
 use crate::gateway::Gateway;
@@ -19,9 +19,9 @@ use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// A new full backup is due when the increments' total size exceeds the last full backup's size
-/// divided by this number. Restoring from a new full backup is then cheaper than applying the
-/// increments.
+/// A new full backup is due when the increments together exceed a fraction of the last full
+/// backup's size. This is the divisor for that fraction. Beyond that size, restoring from a new
+/// full backup is cheaper than applying the increments.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
@@ -30,7 +30,8 @@ const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
 const FULL_BACKUP_TARGET_DURATION: Duration = Duration::from_hours(3);
 /// Minimum rate of a full backup, in bytes per second.
 const FULL_BACKUP_RATE_MIN: u64 = 8 << 20;
-/// Rate of a full backup, in bytes per second, when no increment can be taken until it completes.
+/// Rate of an urgent full backup, in bytes per second. A full backup is urgent if no increment can
+/// be taken until it completes.
 const URGENT_FULL_BACKUP_RATE: u64 = 64 << 20;
 
 /// The metadata service's list of backups, and the settings needed to plan the next one.
@@ -76,7 +77,7 @@ impl SeriesStatus {
     }
 
     /// If an increment can build on the newest backup, returns that backup and its Raft log index
-    /// in each metadata group other than group 0.
+    /// in each metadata group that holds objects.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, GroupLogIndexes)> {
         let newest_backup = self
             .backup_series
@@ -87,9 +88,9 @@ impl SeriesStatus {
             .filter(|(_, log_indexes)| !log_indexes.is_empty())
     }
 
-    /// Whether a full backup is needed, because the increments are too many or too large, or
-    /// because a disk was lost since the last full backup. A lost disk matters because repair does
-    /// not rebuild the shards of backups.
+    /// Whether a full backup is needed. It is if the increments are too many or too large, or if a
+    /// disk was lost since the last full backup. A lost disk matters because repair does not
+    /// rebuild the shards of backups.
     pub(super) fn needs_full_backup(&self, lost_disks: &[DiskId]) -> bool {
         let Some(full_backup) = self.newest_full_backup() else {
             return true;
@@ -125,8 +126,8 @@ impl SeriesStatus {
         }
     }
 
-    /// Returns the time allowed for another gateway's full backup. Before the first full backup of
-    /// a series, the size is estimated from the largest existing backup.
+    /// Returns the time allowed for another gateway's full backup, based on the size of the last
+    /// full backup. If the series has none yet, the size of the largest existing backup is used.
     pub(super) fn full_backup_timeout(&self, can_take_increment: bool) -> Duration {
         let largest_backup_bytes = || {
             self.backup_series

@@ -1,6 +1,8 @@
-//! Decides which gateway delivers a backlog (the undelivered event notifications for one event
-//! target), and when. The gateways are ranked for each backlog. The primary (rank 0) delivers
-//! immediately, and the others only if the backlog stalls.
+//! Decides which gateway delivers a backlog, and when. A backlog is the queue of undelivered event
+//! notifications for one event target, such as a webhook.
+//!
+//! The gateways are ranked for each backlog. The primary (rank 0) delivers immediately, and the
+//! others only if the backlog stalls.
 
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
@@ -10,7 +12,7 @@ use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
 /// Each time a backlog stalls for this long, the next gateway in rank order also starts delivering
-/// it. Takeover is needed because the backlog's event target may not be configured on the primary.
+/// it. This is needed because the primary's configuration may lack the backlog's event target.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));

@@ -1,11 +1,11 @@
-//! Delivers event notifications from the metadata groups' outboxes. An outbox holds the events that
-//! its metadata group has yet to send. Each event is delivered at least once, and events for the
-//! same object key are delivered in order.
+//! Delivers bucket event notifications to their event targets, such as webhooks. Each event is
+//! delivered at least once, and events for the same object key are delivered in order.
 //!
-//! An outbox has one *backlog* (queue) per event target (destination), so an unavailable target
-//! delays only its own events. Backlogs are distributed among the live gateways. Two gateways may
-//! briefly deliver the same backlog if one of them is slow or restarts. Events are then duplicated,
-//! but each gateway still sends them in order.
+//! Each metadata group keeps its undelivered events in an outbox. An outbox has one queue per event
+//! target, called a *backlog*, so an unavailable target delays only its own events. Backlogs are
+//! distributed among the live gateways. Two gateways may briefly deliver the same backlog if one of
+//! them is slow or restarts. Events are then duplicated, but each gateway still sends them in
+//! order.
 //!
 //! While no bucket has a notification configuration, the outboxes are polled only once a minute.
 
@@ -40,8 +40,8 @@ use xxhash_rust::xxh3::xxh3_64;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between polls while no bucket has a notification configuration.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between checks of the cached configuration for new notification rules. A new rule cuts
-/// the wait for `IDLE_POLL_INTERVAL` short.
+/// Interval between checks of the cached configuration for new notification rules. When a rule
+/// appears, polling resumes without waiting for `IDLE_POLL_INTERVAL` to end.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the list of live gateways is cached.
 const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
@@ -49,8 +49,8 @@ const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 /// Number of events that are read from a backlog, and delivered, as one page.
 const EVENTS_PER_PAGE: u32 = 500;
-/// Number of lanes per backlog. Lanes send concurrently, but each sends one event at a time. Events
-/// for the same key use the same lane, which keeps them in order.
+/// Number of lanes per backlog. A lane sends its share of a page's events one at a time, and all
+/// lanes run concurrently. Events for the same key use the same lane, which keeps them in order.
 const LANE_COUNT: usize = 16;
 
 /// Handle to the background delivery task, which stops when this is dropped.
@@ -85,7 +85,7 @@ struct DeliveryTask {
     /// Page deliveries in progress, at most one per backlog.
     page_deliveries: JoinSet<(BacklogId, PageOutcome)>,
     /// When the list of live gateways was last refreshed, and the list itself. A gateway is
-    /// identified by the id of its metadata lease.
+    /// identified by the id of the lease that it holds from the metadata service.
     live_gateways: (Option<Instant>, Vec<LeaseId>),
 }
 
@@ -139,8 +139,8 @@ impl DeliveryTask {
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
     fn record_outcome(&mut self, task_result: Option<(BacklogId, PageOutcome)>) -> bool {
         let Some((backlog_id, outcome)) = task_result else {
-            // A page delivery task panicked. Its backlog is unknown, so reset the state of all
-            // backlogs.
+            // A page delivery task panicked. The join error does not say which backlog it was
+            // delivering, so reset the state of all backlogs.
             self.backlogs.clear();
             return false;
         };
@@ -430,9 +430,9 @@ impl PageWorker<'_> {
         })
     }
 
-    /// Sends a lane's events in order, and stops at the first failure. The exception is an event
-    /// that the target has kept rejecting for a long time (see [`RejectedEvents::is_overdue`]): the
-    /// lane continues past it.
+    /// Sends a lane's events in order, and stops at the first failure. However, the lane continues
+    /// past an event that the target has kept rejecting for a long time (see
+    /// [`RejectedEvents::is_overdue`]).
     async fn send_lane(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<GatewayCounters>) = (
             &self.gateway.shared.event_targets,

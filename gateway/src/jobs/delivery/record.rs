@@ -81,7 +81,7 @@ const fn event_version(kind: EventKind) -> &'static str {
     }
 }
 
-/// Form-encodes a key, but leaves slashes unescaped.
+/// URL-encodes an object key as in an HTML form, but leaves slashes unescaped.
 fn encode_key(key: &str) -> String {
     form_urlencoded::byte_serialize(key.as_bytes())
         .collect::<String>()

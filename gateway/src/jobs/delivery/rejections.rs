@@ -1,14 +1,15 @@
-//! Tracks events that an event target (the destination of bucket notifications) rejects while it
-//! accepts others. Such events are eventually dropped, because they would otherwise block later
-//! events forever.
+//! Tracks events that an event target rejects while it accepts others. An event target is a
+//! destination of bucket notifications. Such events are eventually dropped, because they would
+//! otherwise block later events forever.
 //!
-//! The status code of a rejection is not enough to drop an event: the target must also have
-//! accepted another event. A target with a wrong token or address rejects everything, so all events
-//! wait until its configuration is fixed.
+//! A rejection alone is not enough to drop an event. The target must also have accepted another
+//! event. A target with a wrong token or address rejects everything, and then all events must wait
+//! until its configuration is fixed.
 //!
 //! If all remaining events are queued behind a rejected event, the target gets no chance to accept
-//! one. So once the rejected event is overdue (see `RejectedEvents::is_overdue`), the events behind
-//! it are sent out of order, up to the next failure.
+//! one. An event that has been rejected often enough and for long enough is therefore considered
+//! overdue (`RejectedEvents::is_overdue`). The events behind it are then sent ahead of it, until
+//! one of them fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -62,9 +63,9 @@ impl RejectedEvents {
             .copied()
             .filter(|number| self.is_overdue(*number, now))
             .collect();
-        // Credit `any_accepted` only to events that were already rejected in an earlier attempt. If
-        // an event is first rejected now, the others may have been accepted just before the target
-        // started to reject everything.
+        // An acceptance counts only against events that were already rejected in an earlier
+        // attempt. If an event is first rejected now, the others may have been accepted just before
+        // the target started to reject everything.
         self.histories
             .values_mut()
             .for_each(|history| history.target_accepts_others |= any_accepted);

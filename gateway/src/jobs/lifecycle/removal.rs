@@ -17,9 +17,11 @@ use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
-/// A bucket and a snapshot of its lifecycle rules. Its `Authorize` implementation denies a removal
-/// if the bucket's current rules differ from the snapshot. So once a rule change has been
-/// acknowledged, no removal based on the old rules can commit.
+/// A bucket and a snapshot of its lifecycle rules.
+///
+/// Its `Authorize` implementation denies a removal if the bucket's current rules differ from the
+/// snapshot. Once a rule change has been acknowledged, a removal based on the old rules therefore
+/// cannot commit.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
@@ -119,9 +121,9 @@ impl ExpiredItem {
         // Make the removal conditional on the tags, since the rule may no longer match if the tags
         // change.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
-        // The metadata group decides whether to create a delete marker, and sets the event kind
-        // accordingly. Notification rules distinguish the two kinds of expiry, so predict the kind
-        // here, only to select the rule.
+        // Predict whether this expiry creates a delete marker, because notification rules
+        // distinguish the two kinds of expiry. The prediction only selects the rule. The metadata
+        // group makes the actual decision, and sets the event's final kind.
         let creates_delete_marker = is_current_version && bucket.is_versioned();
         let event_kind = if creates_delete_marker {
             EventKind::ExpiredMarkerCreated
@@ -156,8 +158,8 @@ impl ExpiredItem {
 }
 
 impl LifecycleScanner {
-    /// Commits the removal of a version or upload. Returns false if it had changed or could not be
-    /// removed.
+    /// Commits the removal of a version or upload. Returns false if nothing was removed, for
+    /// example because it has changed since the scan.
     pub(super) async fn remove_expired(
         &self,
         bucket_with_rules: &BucketWithRules,

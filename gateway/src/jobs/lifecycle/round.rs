@@ -30,8 +30,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent removals. The metadata service batches commands that arrive
 /// together.
 const CONCURRENT_REMOVALS_MAX: usize = 16;
-/// Interval between progress checkpoints. If the lifecycle day is shortened for tests, the interval
-/// shrinks so that there are at least `CHECKPOINTS_PER_DAY` a day.
+/// Interval at which the scan saves its progress (a checkpoint). Tests may shorten the lifecycle
+/// day. The interval then shrinks, so that a day has at least `CHECKPOINTS_PER_DAY` checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINTS_PER_DAY: u32 = 20;
 

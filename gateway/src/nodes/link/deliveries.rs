@@ -1,5 +1,5 @@
-//! Deliveries: requests that ask a node to write a chunk into a client's memory. They are part of a
-//! *direct read*, in which the data bypasses the gateway.
+//! A *delivery* is a request that asks a storage node to write a chunk into a client's memory.
+//! Deliveries make up a *direct read*, in which the data bypasses the gateway.
 //!
 //! Deliveries are tracked separately from other requests, because their duration depends on the
 //! client. A stalled client must neither make a node look slow nor use up the connection's request
@@ -110,7 +110,8 @@ impl Link {
             Some(Ok(_))
         );
         // If the pending delivery is no longer in the table, the connection has just failed and the
-        // error is already in the inbox. Return `Ok` then, so that the error is not reported twice.
+        // error is already in the inbox. In that case return `Ok`, so that the error is not
+        // reported twice.
         if !is_posted
             && self
                 .request_table

@@ -21,8 +21,9 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
     put(&gateway, "b", pseudo_random_bytes(3, 200_000))
         .await
         .unwrap();
-    // Wait for the gateway to publish its stripe watermark, which it does every second. Every
-    // stripe of this gateway with an id below the watermark is committed or abandoned.
+    // Wait for the gateway to publish its stripe watermark, which it does every second. The
+    // watermark is a stripe id. All of the gateway's stripes with lower ids are either committed or
+    // abandoned.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pseudo_random_bytes(4, 200_000))
         .await

@@ -177,8 +177,8 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     }
     let started_at = Instant::now();
     let read_task = tokio::spawn(async move { assert_reads_back(&gateway, "object", &body).await });
-    // Only six nodes return shards and the read needs ten, so it has to keep retrying the busy
-    // nodes.
+    // The read needs ten shards, but only six nodes return theirs. It therefore has to keep
+    // retrying the busy nodes.
     while busy_nodes.iter().any(|node| node.fetch_count() < 6) {
         assert!(
             !read_task.is_finished() && started_at.elapsed() < Duration::from_secs(120),

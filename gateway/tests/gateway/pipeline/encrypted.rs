@@ -1,5 +1,7 @@
-//! Tests encrypted objects in the PUT and GET pipelines: data round-trips, and nodes never see the
-//! plaintext.
+//! Tests encrypted objects in the PUT and GET pipelines: data round-trips, and storage nodes never
+//! see the plaintext.
+//!
+//! Data is encrypted in packages, which are separately authenticated units like TLS records.
 
 use crate::support::harness::{AllowAll, Body, Cluster, pseudo_random_bytes, put, round_trip};
 use futures::future::join_all;
@@ -461,8 +463,8 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
     }
 }
 
-/// Counts the occurrences of `text` on the nodes' disks. It calls the mock disk's `corrupt` method
-/// only to access each file's bytes, and changes nothing.
+/// Counts the occurrences of `text` on the nodes' disks. Calls the mock disk's `corrupt_file` only
+/// to access each file's bytes, and changes nothing.
 fn count_occurrences_on_disks(cluster: &Cluster, text: &[u8]) -> usize {
     let mut occurrence_count = 0;
     for disk in cluster.disks.values() {

@@ -1,6 +1,6 @@
-//! Tests transport selection. A gateway uses the best available transport to each node, and reports
-//! which one it used. If a transport is configured explicitly, the gateway never falls back to
-//! another.
+//! Tests the selection of the transport between a gateway and each storage node (the `fabric`
+//! setting). By default, a gateway uses the best available transport, and reports which one it
+//! used. If a transport is configured explicitly, the gateway never falls back to another.
 
 use crate::support::harness::{AllowAll, Cluster, assert_reads_back, pseudo_random_bytes, put};
 use std::time::{Duration, Instant};

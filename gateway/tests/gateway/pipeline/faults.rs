@@ -1,5 +1,9 @@
 //! Tests the PUT and GET pipelines with nodes that are dead, slow or full, or that return corrupt
 //! data.
+//!
+//! A stripe has up to 10 data shards and 4 parity shards. Its placement group assigns each shard a
+//! home disk. If the home disk fails or is slow, the gateway writes the shard to a substitute disk.
+//! The stripe's metadata row records each such shard in `overrides`.
 
 use crate::support::harness::{
     AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
@@ -123,8 +127,8 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     );
 }
 
-/// A disk is marked as poisoned (unreliable) after a transient fault, but it still holds its
-/// shards. Reads normally avoid poisoned disks, but must use them if more than four are poisoned.
+/// A poisoned disk has been marked unreliable after a fault, but still holds its shards. Reads
+/// normally avoid poisoned disks. If more than four are poisoned, reads must use them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
@@ -261,8 +265,8 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    // Once the slow node responds again, the gateway regains that node's staging slots (receive
-    // buffers for shards). It then sends shards to the node as before.
+    // Staging slots are a node's receive buffers for shards. Once the slow node responds again, the
+    // gateway regains its staging slots on that node, and resumes sending shards to it.
     cluster.set_flush_delay(6, Duration::ZERO);
     let wait_for_regained_slots = async {
         while gateway.free_staging_slot_count() < 14 * 16 {
@@ -296,8 +300,9 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
     // Prevent hedging, however slow the machine is.
     (config.min_hedge_delay, config.max_hedge_delay) =
         (Duration::from_secs(20), Duration::from_secs(20));
-    // The first two gateways take all of each node's shared staging slots (receive buffers for
-    // shards). The third gateway gets only the one slot that every gateway is guaranteed.
+    // Each node guarantees one staging slot (a receive buffer for shards) to every gateway, and
+    // shares out the rest. The first two gateways take all the shared slots, so the third gets only
+    // its guaranteed one.
     let _other_gateways = [cluster.start_gateway().await, cluster.start_gateway().await];
     let gateway = cluster.start_gateway_with(config).await;
     for seed in 0..4 {
@@ -350,9 +355,8 @@ async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.set_flush_delay(4, Duration::from_secs(12));
     let cluster_map = gateway.metadata().map();
-    // Each shard has a home disk, which its placement group assigns. For the shard whose home is
-    // `disk`, returns whether it was written there rather than to a substitute disk. Returns `None`
-    // if the stripe has no such shard.
+    // Finds the stripe's shard whose home disk is `disk_id`, and returns whether it was written
+    // there rather than to a substitute disk. Returns `None` if the stripe has no such shard.
     let is_on_home_disk = |row: &StripeRow, disk_id| {
         let shard_index = row
             .shards()
@@ -619,7 +623,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
         .map(|node| node.start_repair(gateway.metadata().clone()))
         .collect();
     eventually("all damaged shards are rebuilt", &|| damaged_count() == 0).await;
-    // The repair counter is updated when a rebuilt shard is stored, so it may lag briefly.
+    // A node counts a rebuilt shard only after storing it, so the repair counters may lag briefly.
     let rebuilt_count = || -> u64 {
         repair_tasks
             .iter()
@@ -866,8 +870,8 @@ async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
         .expect("the cancelled PUT's stripe was not marked as garbage");
 }
 
-/// A codec that flips a bit in one parity shard before computing the shard's checksums, so that the
-/// checksums do not reveal the error. If `corrupts_reconstruction` is set, it also flips a bit in
+/// A codec that flips a bit in one parity shard. It does so before computing the shard's checksums,
+/// so they do not reveal the error. If `corrupts_reconstruction` is set, it also flips a bit in
 /// reconstructed data.
 #[derive(Default, Debug)]
 struct FaultyCodec {

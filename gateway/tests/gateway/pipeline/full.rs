@@ -1,6 +1,6 @@
 //! Tests writes to a cluster with full disks. A shard whose disk is full goes to a substitute disk,
-//! so a stripe may span fewer nodes. A PUT is rejected if its stripes would then not survive the
-//! loss of two nodes (or of one node, if many nodes are down).
+//! so a stripe may span fewer nodes than usual. A PUT is rejected if its stripes would then not
+//! survive the loss of two nodes. If many nodes are down, surviving the loss of one node is enough.
 
 use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put};
 use tenfour_gateway::Gateway;
@@ -51,7 +51,7 @@ async fn store_until_substitutes_used(
     panic!("the disks never filled up");
 }
 
-/// Returns the number of node losses that every stripe survives.
+/// Returns how many node losses the least redundant stripe survives.
 async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
     let cluster_map = cluster.push_latest_map_to_nodes().await;
     cluster

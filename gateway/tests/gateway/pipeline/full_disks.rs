@@ -1,5 +1,6 @@
-//! Tests full disks in clusters with few nodes. A stripe must never be concentrated on so few disks
-//! that the loss of one disk destroys it.
+//! Tests full disks in clusters with few nodes. A shard whose disk is full goes to a substitute
+//! disk. This must never concentrate a stripe on so few disks that the loss of one disk destroys
+//! it.
 
 use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put};
 use tenfour_gateway::Gateway;
@@ -9,11 +10,10 @@ use tenfour_placement::Tolerance;
 
 const OBJECT_BYTES: usize = 10 << 20;
 
-/// Makes a disk full, and then stores objects.
+/// Makes a disk full, and then stores objects until a PUT is rejected. Returns that PUT's error.
 ///
-/// If no stripe had shards on substitute disks before the call, returns `None` as soon as two
-/// stripes have. Otherwise, continues until a PUT is rejected. Whenever a PUT is rejected, returns
-/// its error.
+/// If no stripe used substitute disks before the call, a rejection is not expected. In that case,
+/// stops as soon as two stripes use substitutes, and returns `None`.
 async fn fill_disk_and_store_objects(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -53,8 +53,9 @@ async fn fill_disk_and_store_objects(
     );
 }
 
-/// Fills the two `full_disk_ids`, one after the other. With one full disk, new stripes must still have
-/// `expected_tolerance`. With both full, they cannot have it, so PUTs must be rejected.
+/// Fills the two disks in `full_disk_ids`, one after the other. With one full disk, new stripes
+/// must still survive the node and disk losses in `expected_tolerance`. With both full, that is
+/// impossible, so PUTs must be rejected.
 async fn assert_tolerance_kept_or_put_rejected(
     cluster: Cluster,
     full_disk_ids: [u32; 2],

@@ -55,8 +55,8 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
     gateway.shutdown().await;
 }
 
-/// In a cluster of more than 64 nodes, a gateway connects to a node only when a request needs it.
-/// Until then, the node is called dormant.
+/// In a cluster of more than 64 nodes, a gateway connects to a node only when a request needs it. A
+/// node that the gateway has not connected to yet is called dormant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_on_dormant_nodes_are_verified() {
     let cluster = Cluster::start(65, 1).await;
@@ -754,14 +754,15 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.start_gateway().await;
     round_trip(&gateway, "warm", 1, 100_000).await;
-    // Wait until the nodes have preallocated their segments.
+    // Wait until the nodes have preallocated their segment files.
     tokio::time::sleep(Duration::from_millis(300)).await;
     for node_id in 0..14 {
         cluster.set_flush_delay(node_id, Duration::from_millis(50));
     }
     let mut min_fanout_time = Duration::MAX;
-    // The fan-out sends the shards to all 14 nodes. If their flushes ran one after another, it
-    // would take 700 ms. Other tests may be using the CPUs, so retry until one PUT is fast enough.
+    // A PUT's fan-out is the step that sends the shards to all 14 nodes. If the nodes' flushes ran
+    // one after another, it would take 700 ms. Other tests may be using the CPUs, so retry until
+    // one PUT is fast enough.
     let started_at = Instant::now();
     while min_fanout_time >= Duration::from_millis(350) {
         assert!(

@@ -1,5 +1,6 @@
 //! Tests repacking, which moves small objects into new shared stripes. An object is moved if it is
-//! alone in its stripe, or if its stripe holds mostly deleted data.
+//! alone in its stripe, or if its stripe holds mostly deleted data. These tests call their small
+//! objects images.
 
 use crate::support::harness::{
     AllowAll, Body, Cluster, assert_reads_back, pseudo_random_bytes, put,

@@ -1,5 +1,6 @@
-//! Tests shortened stripes, which have fewer than 10 data shards. Such a stripe is used for a small
-//! object that is alone in its stripe, and for all objects in clusters with few nodes.
+//! Tests shortened stripes, which have fewer than 10 data shards. They are used in two cases: for a
+//! small object that shares its stripe with no other, and for all objects in clusters with few
+//! nodes.
 //!
 //! Also tests restriping, which rewrites an object with fewer data shards per stripe.
 
@@ -18,9 +19,11 @@ use tokio::time::{sleep, timeout};
 
 const MIB: usize = 1 << 20;
 
-/// Sets the number of node losses that the cluster must survive. The change moves some placement
-/// group slots (shard positions) to other disks. The test nodes run no repair, so this function
-/// marks those moves as complete without copying any data.
+/// Sets the number of node losses that the cluster must survive.
+///
+/// A placement group has one slot per shard, which names the disk for that shard. This change moves
+/// some slots to other disks. The test nodes run no repair, so this function marks the moves as
+/// complete without copying any data.
 async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
     cluster
         .run_command(ClusterCommand::SetToleratedNodeLosses { node_losses })
@@ -112,10 +115,9 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     let mut cluster = Cluster::start(4, 1).await;
-    // Tolerating two node losses requires stripes of 4 data and 4 parity shards. Lay out the
-    // placement groups for that while the cluster is empty, so that no slots have to move later.
-    // Then lower the tolerance again, so that the object is stored with 10 data and 4 parity
-    // shards.
+    // Tolerating two node losses requires 4+4 stripes (data + parity shards). Set that tolerance
+    // while the cluster is empty, so that no slots have to move when it is set again later. Then
+    // lower the tolerance, so that the object is stored in 10+4 stripes.
     set_tolerated_node_losses(&cluster, 2).await;
     set_tolerated_node_losses(&cluster, 1).await;
     let read_renewal_interval = Duration::from_millis(50);

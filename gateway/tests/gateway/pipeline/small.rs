@@ -1,4 +1,4 @@
-//! Tests of small objects that share stripes.
+//! Tests small objects, which the gateway packs into shared stripes.
 
 use crate::support::harness::{
     AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,

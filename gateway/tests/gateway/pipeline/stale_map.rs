@@ -1,4 +1,5 @@
-//! Tests of a gateway with a stale cluster map.
+//! Tests a gateway whose cached cluster map is stale. The map lists the placement groups. Each
+//! group has one slot per shard, which names the disk for that shard.
 
 use crate::support::harness::{Cluster, round_trip};
 use std::sync::atomic::Ordering;
@@ -8,8 +9,8 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_types::{Epoch, NodeId};
 
-/// Marks a node out and then up again, which reassigns shard positions (placement group slots) and
-/// so creates new cluster maps. Repeats until `gateway`'s cached map is older than the latest one.
+/// Marks a node out and then up again. Each change reassigns slots, and so creates a new cluster
+/// map. Repeats until `gateway`'s cached map is older than the latest one.
 async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
     let mut latest_epoch = Epoch(0);
     for _ in 0..20 {
@@ -20,8 +21,8 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
                     state,
                 })
                 .await;
-            // Give the nodes each new map. Otherwise the nodes would not notice that a placement
-            // group slot was reassigned and then assigned back.
+            // Give the nodes each new map. Otherwise they would not notice that a slot moved to
+            // another disk and then back.
             latest_epoch = cluster.push_latest_map_to_nodes().await.epoch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -91,7 +91,7 @@ impl TestRequest {
         self
     }
 
-    /// Signs for another region.
+    /// Sets the region in the signature's scope.
     pub fn region(mut self, region: &str) -> Self {
         self.region = region.to_owned();
         self
@@ -250,7 +250,6 @@ fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
         .to_vec()
 }
 
-/// Sends a request on a new connection.
 pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestResponse {
     let stream = TcpStream::connect(address).await.unwrap();
     let mut connection_builder = hyper::client::conn::http1::Builder::new();

@@ -26,8 +26,9 @@ use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, DiskId, Headers, NodeId, ObjectKey, StripeRow};
 
 const CLUSTER_ID: ClusterId = ClusterId(*b"pipeline cluster");
-/// Test nodes send no heartbeats by default. This timeout is longer than any test, so the metadata
-/// service still never marks a node down. Only the gateway's own failure detection is exercised.
+/// Test nodes send no heartbeats by default. This timeout is longer than any test, so that the
+/// metadata service does not mark them down. Tests therefore exercise only the gateway's own
+/// failure detection.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
 pub fn cluster_key() -> ClusterKey {
@@ -282,8 +283,8 @@ impl Cluster {
         let mut config =
             GatewayConfig::new(CLUSTER_ID, cluster_key(), self.metadata_addresses.clone());
         config.fabric = Fabric::Only(Provider::Shm);
-        // Use a long hedge delay, because test machines can be slow. Tests of hedging set their own
-        // delay.
+        // The hedge delay is how long the gateway waits for a slow node before it tries another.
+        // Use a long one, because test machines can be slow. Tests of hedging set their own.
         config.min_hedge_delay = Duration::from_secs(1);
         // Disable the cache, so that reads reach the nodes. Cache tests enable it.
         config.cache_bytes = 0;
@@ -312,8 +313,8 @@ impl Cluster {
         gateway
     }
 
-    /// Deletes each metadata replica's change logs: the lists of changed rows from which
-    /// incremental backups are built.
+    /// Deletes each metadata replica's change logs. A change log lists the rows that have changed,
+    /// so that a backup can be incremental.
     pub fn delete_change_logs(&self) {
         for replica_id in 1..=self.metadata_servers.len() {
             let replica_dir = self.dir.path().join(format!("meta-{replica_id}"));

@@ -35,8 +35,8 @@ use tenfour_types::{
 /// Reads of keys with this suffix fail at their last chunk.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
 /// A write to a key with this suffix fails if any read of the request body takes longer than
-/// `SHORT_TIMEOUT`. This simulates a PUT that fails to store one stripe while the data for the next
-/// stripe is still arriving.
+/// `SHORT_TIMEOUT`. This simulates a PUT that fails to store one stripe while it is still receiving
+/// the next.
 pub const WRITE_TIMES_OUT_SUFFIX: &str = ".hasty";
 /// Aborting an upload to a key with this suffix completes the upload instead. This simulates a race
 /// in which the completion wins.
@@ -46,8 +46,8 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Clone, Default)]
 pub struct Model {
     state: Arc<Mutex<ModelState>>,
-    /// The snapshot of the cluster configuration that a gateway would have cached. Only a refresh
-    /// updates it.
+    /// The cluster configuration as a gateway would have cached it. Only `refresh_config` updates
+    /// it.
     cached_config: Arc<Mutex<Arc<Config>>>,
     /// If set, the next write or delete takes effect, but its call never returns.
     pub hang_next_write: Arc<AtomicBool>,
@@ -308,9 +308,9 @@ impl Model {
                     .is_some();
                 Ok(IndexSuccess::Deleted { existed })
             }
-            // The model has no versioning: each key has only its null version. `conditions` holds
-            // the same precondition as in `DeleteObject`, and can also test the object's size and
-            // modification time.
+            // The model has no versioning, so each key has only its null version. `conditions`
+            // holds the same precondition as `DeleteObject` has, plus optional checks of the
+            // object's size and modification time.
             IndexCommand::DeleteVersion {
                 bucket: bucket_id,
                 key,

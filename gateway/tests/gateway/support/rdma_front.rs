@@ -32,8 +32,8 @@ pub struct RdmaTestServer {
     server_task: JoinHandle<()>,
 }
 
-/// Returns a temporary directory and a server configuration that listens on a shared-memory socket
-/// in that directory, on TCP, and on the RDMA device if there is one.
+/// Returns a temporary directory and a server configuration. The server listens on a shared-memory
+/// socket in that directory, on TCP, and on the RDMA device if there is one.
 fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
     scale_timeouts();
     let dir = tempfile::tempdir().unwrap();
@@ -157,8 +157,8 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
 }
 
 /// Repeats `attempt` until it returns true. Use it for outcomes that a loaded machine can prevent.
-/// For example, after a timeout the gateway itself relays a chunk that a node should have written
-/// directly to the client.
+/// For example, a node may be too slow to write a chunk directly to the client, so the gateway
+/// sends the chunk instead.
 pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bool) {
     let start_time = Instant::now();
     while !attempt().await {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Returns whether Python can import `modules`, a comma-separated list. If it cannot, the caller
-/// should skip its test. Panics instead of returning `false` if the environment variable `CI` is
-/// set.
+/// should skip its test. If the environment variable `CI` is set, a missing module causes a panic
+/// instead.
 pub fn python_has_modules(modules: &str) -> bool {
     let import_result = Command::new("python3")
         .args(["-c", &format!("import {modules}")])

@@ -1,8 +1,8 @@
-//! Tests of S3 over RDMA, where an HTTP request carries a token in `x-amz-rdma-token`. The token is
-//! an RDMA descriptor: it tells the gateway how to reach the client's memory.
+//! Tests S3 over RDMA. The `x-amz-rdma-token` header of an HTTP request carries a token, which
+//! tells the gateway how to reach the client's memory.
 //!
-//! The tests in `rejected` need no RDMA device. Those in `verbs` need one, such as the device in
-//! the VM that `tools/with-rxe` starts:
+//! The tests in the `rejected` module need no RDMA device, and those in `dynamic` use a mock NIC.
+//! The tests in `verbs` need a device. `tools/with-rxe` runs them in a VM with Soft-RoCE:
 //!
 //! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`
 

@@ -1,7 +1,10 @@
-//! Tests of HTTP requests that carry an RDMA token, which is a descriptor of the client's memory.
-//! The gateway rejects these requests as invalid, declines them as unsupported, or serves them
-//! without using the token. A rejected request must store nothing, and must leave existing objects
-//! and uploads unchanged.
+//! Tests HTTP requests that carry an RDMA token, on a gateway that cannot use RDMA. A token
+//! describes the client's memory. The gateway rejects such a request as invalid, declines it as
+//! unsupported, or serves it without using the token. A rejected request must store nothing, and
+//! must leave existing objects and uploads unchanged.
+//!
+//! Control requests set up and end RDMA sessions. They belong to one of two protocols: `s3rdma-rc`,
+//! or that of AMD's hipObject library.
 //!
 //! The backend is the in-memory reference model.
 
@@ -373,7 +376,8 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .1,
         "InvalidRequest"
     );
-    // The body is empty, but a request with a token must not use aws-chunked framing either.
+    // A request with an `s3rdma-rc` token must not use aws-chunked framing, even if its decoded
+    // body is empty.
     let chunked_request = rdma_put_request("/photos/k", &rc_token);
     let chunked_request = TestRequest {
         headers: vec![(TOKEN_HEADER.into(), rc_token.clone())],

@@ -1,10 +1,12 @@
 //! Tests that transfer data with `TokenClient` over an RDMA device (not the mock NIC), and verify
-//! the data over plain HTTP. Each transfer is described by a token, which is a descriptor of the
+//! the data over plain HTTP. Each transfer's HTTP request carries a token, which describes the
 //! client's memory.
 //!
-//! The tests cover both public protocols. `s3rdma-rc` uses a long-lived RDMA connection. The
-//! hipObject protocol negotiates each transfer separately, with a `prepare` request and a `ready`
-//! request.
+//! The tests cover both public protocols:
+//!
+//! - `s3rdma-rc` uses a long-lived RDMA connection.
+//! - The protocol of AMD's hipObject library negotiates each transfer separately, with a `prepare`
+//!   request and a `ready` request. The client uses it in `put_agreed` and `get_agreed`.
 // Without the `verbs` feature, the RDMA types that these tests pass to `drop` have no destructor,
 // which would trigger this lint.
 #![allow(clippy::drop_non_drop)]
@@ -359,8 +361,8 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
                 .contains("PreconditionFailed"),
             "{precondition_error}"
         );
-        // The gateway writes the requested range at offset 0 of the client's buffer, even if the
-        // range spans several of the object's chunks or lies in its last chunk.
+        // The gateway writes the requested range at offset 0 of the client's buffer, wherever the
+        // range lies in the object.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
             let buffer = client.buffer(end - start).await.unwrap();
@@ -643,9 +645,9 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         drop(grant);
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
-        // A hipObject client sends the `prepare` request but never the `ready` request. The gateway
-        // must revoke the client's write access to the buffer that it allocated for the upload, and
-        // free that buffer.
+        // One client closes its queue pair without disconnecting. Another, using hipObject, sends
+        // the `prepare` request but never the `ready` request. The gateway has allocated a buffer
+        // for that upload. It must revoke the client's write access to the buffer, and free it.
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
@@ -673,9 +675,9 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
     .await;
 }
 
-/// Returns an unconnected local queue pair, and the gateway's response, which describes the
-/// gateway's queue pair. The gateway has already connected its end, so its RDMA operations stall
-/// until the local end is connected too.
+/// Asks the gateway to connect to a new local queue pair, but leaves the local end unconnected. The
+/// gateway's RDMA operations therefore stall until the caller connects it. Returns the local queue
+/// pair and the gateway's response, which describes the gateway's queue pair.
 async fn open_half_connected_queue_pair(
     server: &ModelServer,
     domain: &ForeignDomain,
@@ -806,7 +808,9 @@ fn open_raw_domain() -> ForeignDomain {
     .unwrap()
 }
 
-/// A hipObject PUT that the test drives step by step, so that it can violate the protocol.
+/// A hipObject PUT that the test drives step by step, so that it can violate the protocol. The
+/// client chooses a number (the cookie) in the `prepare` request. It must repeat the cookie in the
+/// `ready` request, and as the immediate value of its RDMA WRITE.
 struct PreparedTransfer {
     domain: ForeignDomain,
     queue_pair: ForeignPair,
@@ -988,9 +992,9 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
         ] {
             assert_transfer_fails(fault).await;
         }
-        // Another user's `ready` request fails as if the session did not exist. If the session's
-        // owner sends a cookie that differs from the one in its `prepare` request, the gateway ends
-        // the session before any data is written.
+        // Another user's `ready` request fails as if the session did not exist. A `ready` request
+        // from the session's owner with the wrong cookie ends the session before any data is
+        // written.
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let other_user_request = TestRequest {
             credentials: (BOB.0.into(), BOB.1.into()),

@@ -19,7 +19,7 @@ use super::*;
 use crate::ffi::context::CudaContext;
 use crate::ffi::{PinnedMemory, on_host};
 
-/// An application's device allocation.
+/// Device memory that the test allocates and owns, as an application would.
 struct DeviceAllocation {
     context: Arc<CudaContext>,
     start_address: u64,
@@ -76,7 +76,7 @@ unsafe impl CudaMemory for DeviceAllocation {
     }
 }
 
-/// An arbitrary address and length, without ownership.
+/// A start address and a length in bytes. The range owns no memory, and need not be valid.
 struct BorrowedRange(u64, usize);
 
 // SAFETY: the tests keep any memory at that address allocated.
@@ -208,7 +208,7 @@ fn dma_buf_exposes_the_same_bytes() {
         .region(BorrowedRange(whole_region.address() + 8_208, 9_000))
         .unwrap();
     let dma_buf = subregion.export_dma_buf().unwrap();
-    // The mock driver sets the file position to the start of the exported range.
+    // The mock driver reports where the exported range starts by setting the file position.
     let mut file = File::from(dma_buf.file);
     let start_offset = file.stream_position().unwrap() + dma_buf.offset;
     let mut read_back = vec![0; 9_000];

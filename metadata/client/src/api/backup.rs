@@ -1,14 +1,14 @@
-//! The catalog of metadata backups, stored in group 0 (the cluster configuration group). It records
-//! each backup's number and time, which backups are retained, and which ones the next incremental
-//! backup can build on.
+//! The catalog of metadata backups. It is stored in metadata group 0, the Raft group that holds the
+//! cluster configuration. It records each backup's number and time, which backups are retained, and
+//! which ones the next incremental backup can build on.
 //!
 //! A restore does not need the catalog: it locates backups by scanning the disks.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{DiskId, MetaGroupId};
 
-/// The holder name recorded for the backup lease. That lease protects the object data that the
-/// newest metadata backup references from deletion. Unlike other leases, it belongs to no gateway.
+/// Holder name of the backup lease. While that lease is held, object data referenced by the newest
+/// metadata backup is not deleted. Unlike other leases, it belongs to no gateway.
 pub const BACKUP_LEASE_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups that are retained while the cluster feature level is below 3. Older
 /// backups are deleted from the disks.
@@ -24,7 +24,7 @@ pub const FULL_BACKUPS_RETAINED_MAX: usize = 6;
 pub struct BackupCatalog {
     /// The last backup number assigned, even if that backup failed.
     pub last_started_number: u64,
-    /// Complete, retained backups, newest last.
+    /// The complete backups that are retained, with the newest last.
     pub retained: Vec<BackupInfo>,
 }
 
@@ -35,7 +35,7 @@ impl BackupCatalog {
     }
 
     /// Returns the highest number of any complete backup. This can differ from the number of
-    /// [`Backups::newest`], because a slow full backup can finish after incremental ones that
+    /// [`BackupCatalog::newest`], because a slow full backup can finish after incremental ones that
     /// started later.
     pub fn highest_number(&self) -> u64 {
         self.retained
@@ -45,9 +45,9 @@ impl BackupCatalog {
             .unwrap_or(0)
     }
 
-    /// Whether a backup's stripes may be deleted: the backup is not retained, and a later backup is
-    /// complete. A backup whose number is above those of all complete backups, such as one in
-    /// progress, is therefore never obsolete.
+    /// Returns whether the backup's data may be deleted from the disks. That is the case if the
+    /// backup is not retained, and a backup with a higher number is complete. A backup in progress
+    /// is therefore safe as long as no later one completes.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number < self.highest_number()
             && self
@@ -61,8 +61,8 @@ impl BackupCatalog {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupInfo {
     pub number: u64,
-    /// Time of the snapshot, in milliseconds since the Unix epoch, by the clock of the process that
-    /// took the backup.
+    /// Time of the snapshot, in milliseconds since the Unix epoch. It comes from the clock of the
+    /// process that took the backup.
     pub taken_ms: u64,
     /// Total size of the snapshots of all metadata groups.
     pub bytes: u64,
@@ -80,8 +80,9 @@ pub struct BackupSeries {
 }
 
 impl BackupSeries {
-    /// Like [`Backups::is_obsolete`], but also protects the most recently started full backup. A
-    /// full backup can run for hours, while incremental backups with higher numbers complete.
+    /// Like [`BackupCatalog::is_obsolete`], but also protects the most recently started full
+    /// backup. A full backup can run for hours, while incremental backups with higher numbers
+    /// complete.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number != self.full_backups.last_started_number
             && self.backups.is_obsolete(backup_number)
@@ -104,12 +105,12 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started_number: u64,
-    /// The highest number among the backups that were complete when full backup `last_started_number`
-    /// began. Incremental backups based on that full backup have higher numbers.
+    /// Number of the highest complete backup at the time when the latest full backup started.
+    /// Incremental backups based on that full backup have higher numbers.
     pub started_after_number: u64,
-    /// Random id of the series (chain of backups) that the newest backup belongs to. An incremental
-    /// backup builds only on backups of the same series. The id is 0 just after a restore, which
-    /// forces the next backup to be a full one.
+    /// Random id of the newest backup's series. A series is a chain of backups, and an incremental
+    /// backup builds only on its own series. The id is 0 just after a restore, which forces the
+    /// next backup to be a full one.
     pub series_id: u128,
     /// Sorted by number.
     pub retained: Vec<FullBackup>,
@@ -132,10 +133,10 @@ pub struct FullBackup {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishedBackup {
     pub backup: BackupInfo,
-    /// Identifies the chain of backups that this backup belongs to.
+    /// Id of the series that this backup belongs to.
     pub series_id: u128,
-    /// `Some` for a full backup: the disks that were permanently out of service when it started.
-    /// `None` for an incremental backup.
+    /// For a full backup, the disks that were permanently out of service when it started. `None`
+    /// for an incremental backup.
     pub lost_disks: Option<Vec<DiskId>>,
     /// Start of the retention window, in milliseconds since the Unix epoch. Restores to this time
     /// or later must remain possible.

@@ -1,13 +1,14 @@
-//! Commands and queries of group 0, the cluster configuration group, which holds the cluster map,
-//! buckets, users and leases.
+//! Commands and queries of metadata group 0. The metadata is partitioned among several Raft groups.
+//! Group 0 holds the cluster map, buckets, users and leases. The other groups hold objects.
 //!
-//! Requests are authorized against buckets and users, so changing a bucket or a user increments the
-//! [`ConfigVersion`]. The change is acknowledged only after every other metadata group has
-//! committed a *fence*: an entry in its own Raft log that announces the change.
+//! The *config* is the set of buckets and users that requests are authorized against. Each change
+//! to it increments the [`ConfigVersion`]. The change is acknowledged only after every other
+//! metadata group has committed a *fence*. A fence is an entry in a group's own Raft log that
+//! announces the change.
 //!
-//! Each metadata group's response carries that group's config version, which the gateway compares
-//! with its cached version. The gateway thus notices every change that was acknowledged before its
-//! request started, without querying group 0.
+//! Every response from a metadata group carries that group's config version. The gateway compares
+//! it with its cached version. Without querying group 0, the gateway thus notices every change that
+//! was acknowledged before its request started.
 //!
 //! There are two kinds of slot. Object keys hash to *key slots*, which are assigned to metadata
 //! groups. A *placement group slot* assigns one shard index of a placement group to a disk.
@@ -57,8 +58,8 @@ use tenfour_types::{
 /// A change to group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Creates the cluster, with metadata groups 1 to `metadata_group_count`. Object keys hash to key
-    /// slots, which are distributed among those groups.
+    /// Creates the cluster, with metadata groups 1 to `metadata_group_count`. The key slots are
+    /// distributed among those groups.
     Bootstrap {
         cluster: ClusterId,
         /// Number of metadata groups besides group 0; at least 1.
@@ -68,9 +69,9 @@ pub enum ClusterCommand {
     },
     /// Registers a node and its disks. A node sends this at every startup.
     ///
-    /// Adds the node to the map, or updates it, and marks it Up. A node that is Out stays Out until
-    /// `SetNodeState` changes that. The whole command is rejected if it lists another node's disk.
-    /// Poisoned (permanently failed) disks stay poisoned; the other disks are registered.
+    /// Adds the node to the cluster map, or updates its entry, and marks it `Up`. A node that is
+    /// `Out` stays so until `SetNodeState` changes that. Poisoned (permanently failed) disks stay
+    /// poisoned. The whole command is rejected if it lists another node's disk.
     RegisterNode {
         node: NodeId,
         /// Network endpoints of the node's shard service, in order of preference.
@@ -97,12 +98,13 @@ pub enum ClusterCommand {
         created_ms: u64,
     },
     /// Starts deleting a bucket. Once a metadata group has committed the resulting fence, it
-    /// rejects commits to this bucket id. The reply is [`ClusterSuccess::Closing`], with the number
-    /// of this deletion attempt. If the bucket is already closing, the reply has the number of the
-    /// attempt in progress.
+    /// rejects commits to this bucket id.
+    ///
+    /// The reply is [`ClusterSuccess::Closing`], which carries the number of this deletion attempt.
+    /// If a deletion is already in progress, the reply carries the number of that attempt.
     CloseBucket { bucket: BucketId },
-    /// Finishes a bucket deletion: removes the bucket if every metadata group found it empty, and
-    /// otherwise reopens it.
+    /// Finishes a bucket deletion. The bucket is removed if every metadata group found it empty.
+    /// Otherwise it is reopened.
     FinishCloseBucket {
         bucket: BucketId,
         /// The deletion attempt during which the metadata groups were checked. Results from an
@@ -116,9 +118,11 @@ pub enum ClusterCommand {
     PutUser { user: User },
     /// Removes a user. The user's buckets are kept, and can be reassigned to another owner.
     RemoveUser { access_key: String },
-    /// Grants a lease to a gateway. A lease protects its holder's uncommitted stripes, and the
-    /// stripes that it is reading, from deletion. The gateway's earlier leases are ended, which
-    /// releases whatever it left behind in a crash.
+    /// Grants a lease to a gateway. A lease prevents the deletion of stripes that its holder is
+    /// reading, or has written but not yet committed.
+    ///
+    /// The command also ends the gateway's earlier leases. That releases any stripes that were
+    /// still protected when the gateway crashed.
     GrantLease {
         /// The gateway's name, which must be unique and stable across restarts. If the name is
         /// empty, no earlier lease is ended, and the new one lasts until it is ended explicitly.
@@ -127,13 +131,15 @@ pub enum ClusterCommand {
     /// Ends the lease of a gateway that has stopped or disappeared. Once a metadata group has
     /// committed the resulting fence, it rejects commits under that lease.
     EndLease { lease: LeaseId },
-    /// Records that a metadata group has committed all fences up to `number` (internal: sent by the
-    /// leader's task that delivers fences).
+    /// Records that a metadata group has committed all fences up to `number`. Sent internally by
+    /// the leader of group 0, which delivers the fences.
     FenceDone { group: MetaGroupId, number: u64 },
     /// Allocates the id for a disk that replaces a lost disk on the same node. The reply is
-    /// [`ClusterSuccess::Disk`]; repeating the command returns the same id until the new disk is
-    /// registered. Registering the new disk also poisons the lost disk, in the same map epoch, so
-    /// that the lost disk's placement group slots move only once.
+    /// [`ClusterSuccess::Disk`]. Repeating the command returns the same id until the new disk is
+    /// registered.
+    ///
+    /// Registering the new disk also poisons the lost disk. Both changes take effect in one map
+    /// epoch, so that the lost disk's placement group slots move only once.
     ReplaceDisk {
         node: NodeId,
         /// The id of the lost disk. If that disk was itself a replacement, the id of any of its
@@ -141,21 +147,23 @@ pub enum ClusterCommand {
         disk: DiskId,
     },
     /// Records that `disk` now holds every shard of these placement group slots, so the slots'
-    /// previous disks are no longer needed. The cluster map that repair used must already have
-    /// reached every metadata group through a fence. Slots that have moved since that map's epoch
-    /// are skipped.
+    /// previous disks are no longer needed.
+    ///
+    /// Before sending this, repair must ensure that every metadata group has committed the fence
+    /// for map `epoch`. Slots that have moved since that epoch are skipped.
     SlotsRepaired {
         disk: DiskId,
         /// Epoch of the map that repair used.
         epoch: Epoch,
         slots: Vec<(PlacementGroupId, ShardIndex)>,
     },
-    /// Compare-and-swaps the [`StateMark`], the id by which nodes detect that the metadata was
-    /// replaced. The reply is [`ClusterSuccess::StateMark`], with the mark that is in effect
-    /// afterwards. After a restore from an older backup, the mark must be replaced before nodes
-    /// connect.
+    /// Sets the [`StateMark`] if its current id is `expected_mark`. Nodes use that mark to detect
+    /// that the metadata was replaced. The reply is [`ClusterSuccess::StateMark`], with the mark
+    /// that is in effect afterwards.
+    ///
+    /// After a restore from an older backup, the mark must be replaced before nodes connect.
     SetStateMark {
-        /// The expected current mark; `None` if there is none yet.
+        /// Id of the expected current mark; `None` if no mark is expected to exist yet.
         expected_mark: Option<u128>,
         state_mark: StateMark,
     },
@@ -165,20 +173,22 @@ pub enum ClusterCommand {
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::BackupNumber`].
     StartBackup {
-        /// The caller's value of [`Backups::last_started`](super::Backups::last_started_number). The
-        /// command is rejected if that is out of date, so only one of several concurrent callers
-        /// succeeds.
+        /// The value of [`BackupCatalog::last_started_number`] that the caller last read. The
+        /// command is rejected if that value is out of date, so only one of several concurrent
+        /// callers succeeds.
         last_known_number: u64,
     },
     /// Records that a backup is completely stored.
     FinishBackup { backup: BackupInfo },
     /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::ScrubRequestNumber`].
     Scrub,
-    /// Makes nodes eligible to receive placement group slots. Applies to nodes that registered
-    /// after the placement groups were created, and to draining nodes, whose drain is cancelled.
+    /// Makes nodes eligible to receive placement group slots. A node needs this if it registered
+    /// after the placement groups were created. For a draining node, this cancels the drain.
+    ///
     /// All the nodes are admitted in one map epoch, so that slots move only once.
     AdmitNodes { nodes: Vec<NodeId> },
-    /// Starts draining a node. The node keeps serving its shards until they have moved.
+    /// Starts moving all placement group slots off a node. The node keeps serving its shards until
+    /// they have moved.
     DrainNode { node: NodeId },
     /// Drains node `from` by moving its placement group slots to node `to`, which must not have
     /// been admitted yet.
@@ -186,19 +196,20 @@ pub enum ClusterCommand {
     /// Removes a node from the map permanently. Rejected while any placement group slot is on the
     /// node or still moving off it.
     RemoveNode { node: NodeId },
-    /// Moves placement group slots to other disks (internal: sent by the balancer). Rejected if the
-    /// map has changed since `epoch`.
+    /// Moves placement group slots to other disks. Rejected if the map has changed since `epoch`.
+    /// Sent internally by the balancer.
     MoveSlots {
         /// Epoch of the map from which the moves were planned.
         epoch: Epoch,
         moves: Vec<SlotMove>,
     },
-    /// Makes all metadata groups reject commits that place shards on a drained node. A scan of the
-    /// stripe table after the reply therefore finds every shard that the node will ever hold.
-    /// Rejected while any placement group slot is on the node or still moving off it. Undone by
-    /// `AdmitNodes`.
+    /// Makes all metadata groups reject commits that place shards on a drained node. After the
+    /// reply, a scan of all stripes therefore finds every shard that the node will ever hold.
+    ///
+    /// Rejected while any placement group slot is on the node or still moving off it. `AdmitNodes`
+    /// undoes this command.
     CloseNodeToWrites { node: NodeId },
-    /// Limits the rate of rebalancing. Rebalancing means placement group slot moves that are not
+    /// Limits the rate of rebalancing, which covers all placement group slot moves that are not
     /// caused by data loss.
     SetRebalanceRate { rate: RebalanceRate },
     /// Like `CreateBucket`, with initial settings.
@@ -215,8 +226,8 @@ pub enum ClusterCommand {
         bucket: BucketId,
         change: BucketChange,
     },
-    /// Advances the cluster time, based on the clocks of a majority of nodes (internal: sent by the
-    /// leader). The cluster time never decreases.
+    /// Advances the cluster time, which never decreases. Sent internally by the leader, which
+    /// derives the time from the clocks of a majority of nodes.
     SetTime {
         /// Milliseconds since the Unix epoch.
         now_ms: u64,
@@ -229,53 +240,54 @@ pub enum ClusterCommand {
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
-        /// Revision of the current shares, as reported by the metadata groups. The new shares were
-        /// computed from that revision.
+        /// Revision of the shares from which the new shares were computed, as reported by the
+        /// metadata groups.
         revision: u64,
         /// Each metadata group's share. A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Starts splitting a metadata group. Each of its replicas first makes a local copy of the
-    /// group's state; `TransferKeysToChild` then moves half of the keys to a new group. The reply is
-    /// [`ClusterSuccess::ChildGroup`].
+    /// Starts splitting a metadata group (the parent). Each of its replicas first makes a local
+    /// copy of the parent's state. `TransferKeysToChild` then moves half of the keys to a new group
+    /// (the child). The reply is [`ClusterSuccess::ChildGroup`].
     SplitGroup { group: MetaGroupId },
-    /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
-    /// (internal: sent by the replica).
+    /// Reports whether a replica has an up-to-date copy of the group being split. Sent internally
+    /// by that replica.
     ReportSplitCopy {
         /// The child group that the split creates.
         child_group: MetaGroupId,
         replica_id: u64,
         has_copy: bool,
     },
-    /// Transfers half of the parent group's keys to the child group (internal: sent by the leader).
-    /// Does nothing unless every replica in `voters` has an up-to-date copy of the group being
-    /// split.
+    /// Transfers half of the parent group's keys to the child group. Does nothing unless every
+    /// replica in `voters` has an up-to-date copy of the parent. Sent internally by the leader.
     TransferKeysToChild {
         /// The child group that the split creates.
         child_group: MetaGroupId,
         /// The voters of the group being split.
         voters: BTreeSet<u64>,
     },
-    /// Finishes a split: records that the parent and the child have each deleted the rows that now
-    /// belong to the other (internal: sent by the leader).
+    /// Finishes a split, once the parent and the child have each deleted the rows that now belong
+    /// to the other. Sent internally by the leader.
     SplitDone {
         /// The child group that the split creates.
         child_group: MetaGroupId,
     },
-    /// Cancels the current split, if the keys have not been divided yet.
+    /// Cancels the current split, unless keys have already been transferred to the child.
     CancelSplit,
     /// Sets the object count above which groups are split automatically.
     SetSplitThreshold {
         /// 0 disables automatic splitting; `None` restores the default.
         objects: Option<u64>,
     },
-    /// Like `StartBackup`, for a full backup, which may take hours while other backups complete.
+    /// Like `StartBackup`, but for a full backup. A full backup may take hours, and incremental
+    /// backups can complete in the meantime.
     StartFullBackup { last_known_number: u64 },
-    /// Like `FinishBackup`, from feature level 3 on, where a backup is either full or incremental.
+    /// Replaces `FinishBackup` from feature level 3 on, which distinguishes full and incremental
+    /// backups.
     FinishSeriesBackup(FinishedBackup),
-    /// Starts moving a metadata group between replicas: the new replica becomes a learner, and then
-    /// replaces the old one as a voter. From the first move on, group 0 tracks which replicas host
-    /// which group.
+    /// Starts moving a metadata group between replicas. The destination replica becomes a learner,
+    /// and then replaces the source replica as a voter. From the first move on, group 0 tracks
+    /// which replicas host which group.
     MoveGroup {
         group: MetaGroupId,
         /// The source replica.
@@ -283,8 +295,8 @@ pub enum ClusterCommand {
         /// The destination replica, which must be a member of group 0.
         destination_replica: u64,
     },
-    /// Records a metadata group's current voters. If they are the result of a `MoveGroup`, that
-    /// move ends (internal: sent by the leader).
+    /// Records a metadata group's current voters. If they are the intended result of a `MoveGroup`,
+    /// this also ends that move. Sent internally by the leader.
     GroupLocated {
         group: MetaGroupId,
         voters: BTreeSet<u64>,
@@ -312,7 +324,7 @@ pub enum ClusterSuccess {
     Epoch(Epoch),
     Bucket(Bucket),
     Lease(LeaseId),
-    /// The bucket is being deleted. `round` numbers the deletion attempt.
+    /// The bucket is being deleted.
     Closing {
         /// Must be passed to [`ClusterCommand::FinishCloseBucket`].
         deletion_attempt: u64,
@@ -330,9 +342,10 @@ pub enum ClusterSuccess {
     ChildGroup(MetaGroupId),
 }
 
-/// Identifies one history of the metadata, so that nodes can detect that the metadata was replaced.
-/// A service that was restored, or that lost its state and was reinitialised, has a different mark.
-/// A node deletes shards only if the metadata service presents the mark that the node has recorded.
+/// An id by which nodes detect that the metadata was replaced.
+///
+/// The mark changes when the metadata service is restored, or is reinitialised after losing its
+/// state. A node deletes shards only if the service presents the mark that the node has recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StateMark {
     /// A random id.
@@ -406,7 +419,7 @@ pub enum ClusterQuery {
     Level,
     /// The backups of the metadata.
     Backups,
-    /// The rebalancing rate: its limits and its observed value.
+    /// The configured limits on rebalancing, and its observed rate.
     Rebalancing,
     /// Whether a lease still exists. The lease's holder sends this query every few seconds, which
     /// also counts as the holder's heartbeat.
@@ -434,7 +447,7 @@ pub enum ClusterQuery {
     ConfigChangesSince {
         known_version: ConfigVersion,
     },
-    /// The backups of the metadata, and how they build on each other.
+    /// The metadata backups, including which full backups the incremental ones build on.
     BackupSeries,
     /// The replicas that host each metadata group.
     Locations,
@@ -453,8 +466,8 @@ pub enum ClusterQuery {
     },
     /// The config's version, and the assignment of key slots to metadata groups.
     ConfigKeySlots,
-    /// Not a read: a gateway reports how many object handles its clients hold open. The leader
-    /// keeps the report in memory and includes it in `Status`.
+    /// Reports how many objects a gateway's clients hold open for reading (handles). This is not a
+    /// read. The leader keeps the report in memory and includes it in `Status`.
     ReportHandles {
         gateway: String,
         usage: HandleUsage,
@@ -491,9 +504,9 @@ pub enum ClusterResponse {
     /// instead if there are no deltas, or too many.
     MapChanges(Vec<Arc<MapDelta>>),
     DiskStatuses(Vec<DiskStatus>),
-    /// For `ConfigChangesSince`: the deltas from the caller's encoded config to the newest.
-    /// If there are no deltas, `ConfigUpToDate` is returned instead; if there are too many,
-    /// `Config` is.
+    /// For `ConfigChangesSince`: binary deltas from the caller's serialized config to the newest.
+    /// `ConfigUpToDate` is returned instead if there are no deltas, and `Config` if there are too
+    /// many.
     ConfigChanges(Vec<Arc<Delta>>),
     BackupSeries(BackupSeries),
     /// `None` if every replica hosts every group.
@@ -503,9 +516,9 @@ pub enum ClusterResponse {
     /// For `ConfigPage`, `ConfigUpdates` and `ConfigKeySlots`. `None` if the caller's version is older
     /// than the oldest entry in the config change log.
     ConfigBatch(Option<ConfigBatch>),
-    /// For `Config`, `ConfigSince` and `ConfigChangesSince`, from feature level
-    /// [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on: the config may not fit into one
-    /// response, so it must be fetched in pages.
+    /// Tells the caller to fetch the config in pages, because it may not fit into one response.
+    /// Returned for `Config`, `ConfigSince` and `ConfigChangesSince` from feature level
+    /// [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on.
     ConfigIsPaged,
     HandlesReported,
 }
@@ -551,8 +564,8 @@ pub struct ClusterStatus {
     pub gc: BTreeMap<NodeId, GcProgress>,
     /// Each node's last reported scrub progress.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
-    /// Time since each lease holder's last heartbeat. If a holder has sent none to this leader, the
-    /// time since the leader was elected.
+    /// Time since each lease holder's last heartbeat. For a holder that has sent none to this
+    /// leader, it is the time since the leader was elected.
     pub holder_silence_ms: BTreeMap<LeaseId, u64>,
     /// Each node's last reported disk status.
     pub disks: BTreeMap<NodeId, Vec<DiskStatus>>,
@@ -560,8 +573,8 @@ pub struct ClusterStatus {
     pub offline_disks: BTreeMap<NodeId, Vec<OfflineDisk>>,
     /// Each node's last reported disk latencies.
     pub disk_metrics: BTreeMap<NodeId, Vec<DiskMetrics>>,
-    /// How long a node may send no heartbeats before the leader marks it out; 0 means never. `None`
-    /// if the leader runs an older release.
+    /// A node that sends no heartbeat for this long is marked `Out`; 0 means never. `None` if the
+    /// leader runs an older release.
     pub node_out_after_ms: Option<u64>,
     /// Open object handles and their limits, by gateway name. Lists only gateways whose clients
     /// hold objects open.
@@ -569,7 +582,7 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// Returns the gateways' leases and names.
+    /// Returns the leases that gateways hold, with each gateway's name.
     pub fn gateway_leases(&self) -> impl Iterator<Item = (LeaseId, &str)> {
         let leases = self
             .leases
@@ -578,7 +591,7 @@ impl ClusterStatus {
         leases.filter(|(_, holder)| *holder != BACKUP_LEASE_HOLDER)
     }
 
-    /// Returns the lease that keeps the newest backup's data readable.
+    /// Returns the lease that protects the object data referenced by the newest metadata backup.
     pub fn backup_lease(&self) -> Option<LeaseId> {
         self.leases
             .iter()

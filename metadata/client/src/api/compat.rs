@@ -1,9 +1,9 @@
-//! Encodes messages for processes at earlier cluster feature levels, by omitting the fields that
-//! were appended later.
+//! Encodes messages for processes that run at an earlier cluster feature level (protocol version),
+//! by omitting the fields that were appended later.
 //!
-//! postcard is not self-describing, and a process at level 1 rejects trailing bytes. Processes at
-//! later levels accept messages with or without the appended fields (`Frame::decode_extensible`),
-//! so only messages sent to level 1 need conversion. The tests pin the exact bytes that level 1
+//! Only messages sent to level 1 need this. postcard is not self-describing, and a process at level
+//! 1 rejects trailing bytes. Processes at later levels use `Frame::decode_extensible`, which
+//! accepts messages with or without the appended fields. The tests pin the exact bytes that level 1
 //! sent and expected.
 
 use crate::api::ClusterResponse;
@@ -95,9 +95,9 @@ mod tests {
     /// - the `Status` variant tag and the cluster id;
     /// - an empty map at epoch 300;
     /// - a lease and its holder;
-    /// - a metadata group that has pending fences;
+    /// - a metadata group that has not yet committed the latest configuration change;
     /// - the time since a node's last heartbeat;
-    /// - a suspected node;
+    /// - a node whose heartbeat is overdue;
     /// - `REPAIR_PROGRESS`.
     const LEVEL_1_STATUS_BYTES: &[u8] = &[
         2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g', b'w',

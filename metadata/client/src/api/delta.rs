@@ -1,4 +1,5 @@
-//! Binary deltas between two encodings of a value, independent of its type.
+//! Binary deltas that turn the old serialized form of a value into the new one. They work for
+//! values of any type.
 //!
 //! Invariant: [`Delta::apply`] returns exactly the new bytes, or `None`.
 
@@ -7,7 +8,7 @@ use std::collections::HashMap;
 use std::fmt;
 use tenfour_types::limits::{DIGEST_BYTES, MESSAGE_BYTES_MAX};
 
-/// Length of the windows of the new bytes that are looked up in the old bytes. Shorter matches are
+/// The new bytes are matched against the old bytes in windows of this length. Shorter matches are
 /// sent as literals.
 const WINDOW_BYTES: usize = 32;
 
@@ -46,8 +47,8 @@ impl Delta {
             .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
         let (mut ops, mut pending_literal) = (Vec::new(), Vec::new());
-        // `expected_offset` is the position in `old` at which the next bytes of `new` are most
-        // likely to match. It is tried first, and is right unless bytes were inserted or removed.
+        // `expected_offset` is the position in `old` just after the previous match or literal. It
+        // is tried first, because it matches unless bytes were inserted or removed.
         let (mut remaining_new, mut expected_offset) = (new, 0);
         while let Some((first_byte, tail)) = remaining_new.split_first() {
             let match_offset: Option<usize> =
@@ -90,7 +91,7 @@ impl Delta {
         }
     }
 
-    /// Returns the new bytes, or `None` if `old` is not the delta's base.
+    /// Returns the new bytes, or `None` if the delta was not computed from `old`.
     pub fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
         let mut new: Vec<u8> = Vec::with_capacity(old.len());
         for op in &self.ops {

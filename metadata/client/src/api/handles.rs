@@ -1,6 +1,6 @@
 //! Reports from gateways about open handles. A handle is an object version that a client holds open
-//! for reading. Like heartbeats, the reports are not persisted: only the leader of metadata group 0
-//! keeps them, in memory.
+//! for reading. The reports are not persisted. The leader of metadata group 0 keeps them in memory,
+//! as it does with heartbeats.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ pub const REPORTED_USERS_MAX: usize = 8;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HandleUsage {
     pub handles: u64,
-    /// Total size of the objects that the handles keep readable.
+    /// Total size of the objects that the handles protect from garbage collection.
     pub pinned_bytes: u64,
     /// Memory used by objects that the gateway has loaded, so that clients can fetch them with RDMA
     /// READ.

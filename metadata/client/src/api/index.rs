@@ -1,9 +1,12 @@
-//! Commands and queries of metadata groups 1..n, which hold objects, uploads and the stripe table.
+//! Commands and queries of metadata groups 1..n. These Raft groups form the object index: they hold
+//! objects, uploads and one row per stripe. Group 0 holds the cluster configuration.
 //!
 //! Terms used here:
 //!
-//! - A fence is a numbered change in group 0 (the cluster configuration group) that every other
-//!   metadata group also commits, in order.
+//! - A manifest describes an object version. Its extents are the byte ranges of stripes that hold
+//!   the data.
+//! - A fence is a numbered change in group 0 that every other metadata group also commits, in
+//!   order.
 //! - A lease is a gateway's session with the metadata service. Replies to commands sent under a
 //!   lease are stored, so that retransmissions are not applied twice.
 //! - Object keys hash to key slots, which are assigned to metadata groups.
@@ -51,8 +54,8 @@ use tenfour_types::{
 /// A change to one of metadata groups 1..n.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexCommand {
-    /// Atomically stores `manifest` as the object, and adds its stripe rows. The manifest's body
-    /// consists of extents of `stripes`.
+    /// Atomically stores `manifest` as the object, and adds the rows of the stripes that hold its
+    /// data.
     PutObject {
         bucket: BucketId,
         key: ObjectKey,
@@ -74,8 +77,8 @@ pub enum IndexCommand {
         key: ObjectKey,
         /// Headers for the object that the upload will create.
         headers: Headers,
-        /// The checksum algorithm that the client chose, and the checksum type: true for
-        /// full-object, false for composite.
+        /// The checksum algorithm that the client chose. The flag is true for a full-object
+        /// checksum, and false for a composite one.
         checksum: Option<(ChecksumKind, bool)>,
         created_ms: u64,
     },
@@ -84,7 +87,7 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         upload: UploadId,
-        /// The part, which must carry this command's id.
+        /// `part.version` must equal this command's id.
         part: Part,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
@@ -107,33 +110,33 @@ pub enum IndexCommand {
         key: ObjectKey,
         upload: UploadId,
     },
-    /// Applies a change from group 0 (internal: sent by the leader of group 0). Fences are
-    /// numbered, so repeating one has no effect.
+    /// Applies a change from group 0. Fences are numbered, so repeating one has no effect. Sent
+    /// internally by the leader of group 0.
     Fence {
         /// The fence's sequence number in group 0.
         number: u64,
         fence: Fence,
     },
-    /// Advances a lease's watermark: the point up to which the gateway's commands, stripes and
+    /// Advances a lease's watermark, which says how far the gateway's commands, stripe writes and
     /// reads have finished. Stored replies below the watermark are discarded. The data of
-    /// overwritten or deleted objects is released once no reader can still see it
-    /// (`Watermark::reads_below`).
+    /// overwritten or deleted objects is released once `Watermark::reads_below` shows that no
+    /// reader can still see it.
     AdvanceWatermark {
         lease: LeaseId,
         watermark: Watermark,
     },
-    /// Removes the overrides of shards that repair has moved back to their home disks. Nodes send
-    /// this command without a lease, so its reply is not recorded. A shard is skipped if, in the
-    /// meantime, its override has changed or its placement group slot was reassigned to another
-    /// disk.
+    /// Removes the overrides of shards that repair has moved back to their home disks. A shard is
+    /// skipped if its override or its home disk has changed in the meantime.
+    ///
+    /// Nodes send this command without a lease, so its reply is not recorded.
     ClearOverrides {
         /// Epoch of the cluster map that defines the home disks. Must not be later than the last
         /// `Epoch` fence that this group has committed.
         epoch: Epoch,
         shards: Vec<DisplacedShard>,
     },
-    /// Adds the next batch of stripe rows to the secondary index for [`StripeSelector`] (internal:
-    /// repeated by the group's leader until the index is complete).
+    /// Adds the next batch of stripe rows to the secondary index that [`StripeSelector`] uses. The
+    /// group's leader repeats this command until the index is complete.
     BuildStripeIndex { limit: u32 },
     /// Updates the overrides of shards that repair has moved to other nodes. Repair does this when
     /// one node holds too many shards of a stripe. A shard is skipped if its override has changed
@@ -163,8 +166,8 @@ pub enum IndexCommand {
         manifest: Manifest,
         new_version: NewVersion,
     },
-    /// Either deletes the object (in a versioned bucket, by adding a delete marker), or permanently
-    /// deletes one version.
+    /// Permanently deletes one version, or deletes the object if no version is named. In a
+    /// versioned bucket, deleting the object adds a delete marker.
     DeleteVersion {
         bucket: BucketId,
         key: ObjectKey,
@@ -174,7 +177,7 @@ pub enum IndexCommand {
         conditions: DeleteConditions,
         /// Version parameters of the delete marker, if one is added.
         marker_params: NewVersion,
-        /// The marker's timestamp, in milliseconds since the Unix epoch.
+        /// The delete marker's timestamp, in milliseconds since the Unix epoch.
         deleted_ms: u64,
         /// Whether to bypass governance-mode retention.
         bypass_governance: bool,
@@ -204,8 +207,8 @@ pub enum IndexCommand {
     /// Records the progress of this group's lifecycle scan, unless later progress is already
     /// recorded. A gateway sends this command without a lease, so its reply is not recorded.
     RecordLifecycleProgress(LifecycleScanProgress),
-    /// Adds the next batch of rows to their buckets' usage counters (internal: repeated by the
-    /// group's leader until all rows are counted).
+    /// Adds the next batch of rows to their buckets' usage counters. The group's leader repeats
+    /// this command until all rows are counted.
     CountUsage {
         /// Approximate maximum number of rows.
         limit: u32,
@@ -220,17 +223,17 @@ pub enum IndexCommand {
         from: Vec<Extent>,
         /// The new extents, with the same number of bytes.
         new_extents: Vec<Extent>,
-        /// The stripes that the extents in `to` reference.
+        /// The stripes that `new_extents` reference.
         stripes: Vec<StripeRow>,
     },
-    /// Prepares a split by counting the usage of the keys that will move to the new group, one
-    /// batch of rows per command (internal: sent by the group's leader).
+    /// Prepares a split by counting the usage of the keys that will move to the new (child) group.
+    /// The group's leader sends one command per batch of rows.
     CountUsageMovingToChild {
         /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// Removes the next batch of rows whose keys belong to another group after a split (internal:
-    /// sent by the group's leader).
+    /// Removes the next batch of rows whose keys belong to another group after a split. Sent
+    /// internally by the group's leader.
     TrimAfterSplit {
         /// Maximum number of rows to scan.
         limit: u32,
@@ -247,8 +250,8 @@ pub enum IndexCommand {
     /// number of data shards. Later changes to a counted row update the counts. Gateways send this
     /// command only in small clusters. They send it without a lease, so its reply is not recorded.
     CountShapes { limit: u32 },
-    /// Replaces the data of a version, or of one of its parts, with a copy in new stripes. Nothing
-    /// else changes.
+    /// Replaces the data of a version, or of one of its parts, with a copy in new stripes. Used to
+    /// change the number of data shards per stripe. Nothing else changes.
     Restripe {
         bucket: BucketId,
         key: ObjectKey,
@@ -286,7 +289,8 @@ pub enum IndexCommand {
         bucket: BucketId,
         change: replication::QueueChange,
     },
-    /// Gives a key a tombstone, after which `InsertCopiedVersion` rejects imported versions of it.
+    /// Adds an import tombstone for a key. `InsertCopiedVersion` then rejects imported versions of
+    /// that key, so that an import cannot bring back a deleted object.
     AddImportTombstone {
         bucket: BucketId,
         key: ObjectKey,
@@ -295,20 +299,22 @@ pub enum IndexCommand {
         /// key's tags or Object Lock settings.
         is_deferred: bool,
     },
-    /// Removes the progress record of an ended import, and a batch of its tombstones. Returns
-    /// `Deleted`, with `existed` set if any tombstones were removed. The gateway sends this command
-    /// without a lease, but the command's config version is still checked.
+    /// Cleans up after an import has ended, by removing its progress record and a batch of its
+    /// tombstones. Returns `Deleted`, with `existed` set if any tombstones were removed.
+    ///
+    /// The gateway sends this command without a lease, but the command's config version is still
+    /// checked.
     ClearImport { bucket: BucketId },
-    /// Records an import's progress. Ignored if the reported pass over the source is already
-    /// recorded as finished, or if a later pass is recorded. The gateway sends this command without
-    /// a lease.
+    /// Records an import's progress. An import makes numbered passes over the source store. The
+    /// command is ignored if its pass has already finished, or if a later pass is recorded. The
+    /// gateway sends this command without a lease.
     RecordImportProgress {
         bucket: BucketId,
         progress: Box<ImportProgress>,
     },
     /// Keeps an overwritten or deleted version readable until `UnpinVersion`, or until the sender's
-    /// lease ends. Rejected with `NoSuchVersion` unless the version was overwritten or deleted and
-    /// its data is not yet freed.
+    /// lease ends. Rejected with `NoSuchVersion` if the version is still live, or if its data has
+    /// already been released.
     PinVersion {
         bucket: BucketId,
         key: ObjectKey,
@@ -328,8 +334,8 @@ pub enum IndexCommand {
 /// yet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncryptedCopy {
-    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if the
-    /// manifest's version has changed since.
+    /// The [`Manifest::version`] of the data that was copied. The command fails with
+    /// `PreconditionFailed` if the manifest's version has changed since.
     pub source: CommandId,
     /// The wrapped data key.
     pub encryption: Encryption,
@@ -356,10 +362,11 @@ pub enum Fence {
     /// Buckets or users changed. Commands authorized under an earlier config version must be
     /// authorized again.
     Config(ConfigVersion),
-    /// Announces a new cluster map epoch. The epoch's placement group slot moves precede this
-    /// fence, in `Moves` fences. A stripe that was written under an earlier epoch can still be
-    /// committed after this fence. Such a stripe gets an override for each shard whose slot has
-    /// moved.
+    /// Announces a new cluster map epoch. It follows the `Moves` fences that list the epoch's
+    /// placement group slot moves.
+    ///
+    /// A stripe that was written under an earlier epoch can still be committed after this fence.
+    /// Such a stripe gets an override for each shard whose slot has moved.
     Epoch(Epoch),
     /// A batch of an epoch's slot moves. The epoch's `Epoch` fence follows the last batch.
     Moves {
@@ -395,7 +402,7 @@ pub enum Fence {
         /// A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Some of the parent's keys will move to a new group.
+    /// A split has started. Some of the `parent` group's keys will move to the new `child` group.
     SplitStarted {
         parent: MetaGroupId,
         child: MetaGroupId,
@@ -415,9 +422,11 @@ pub enum Fence {
         /// The config version that announces the split.
         config_version: ConfigVersion,
     },
-    /// Replaces `Split` from feature level 4 on. They differ only if the usage of the moving keys
-    /// was not counted in advance: this fence then gives each group half of every quota share,
-    /// whereas `Split` leaves the child without a limit.
+    /// Replaces `Split` from feature level 4 on.
+    ///
+    /// The two differ only if the usage of the moving keys was not counted in advance. In that
+    /// case, this fence gives the parent and the child half of every quota share each. `Split`
+    /// leaves the child without a limit.
     SplitWithShares {
         parent: MetaGroupId,
         child: MetaGroupId,
@@ -449,8 +458,8 @@ pub struct Watermark {
     /// Every stripe written under the lease with a counter below this value is committed or
     /// abandoned.
     pub stripes_below: u64,
-    /// The gateway has finished every read whose metadata was looked up at a Raft log index below
-    /// this one.
+    /// The gateway has finished every read whose metadata lookup happened below this Raft log
+    /// index.
     pub reads_below: u64,
 }
 
@@ -500,7 +509,7 @@ pub enum IndexSuccess {
     VersionDeleted {
         /// The new delete marker or the deleted version; `None` if there was neither.
         version_id: Option<VersionId>,
-        /// Whether `id` is a delete marker.
+        /// Whether `version_id` identifies a delete marker.
         is_marker: bool,
     },
     /// For a step of a replication scan.
@@ -537,9 +546,10 @@ pub enum IndexQuery {
         /// The half-open byte range whose segments are returned; `None` for HEAD.
         range: Option<(u64, u64)>,
     },
-    /// More segments of a version that is being read. An overwritten or deleted version remains
-    /// readable until the reader's `Watermark::reads_below` passes the Raft log index at which it
-    /// was replaced.
+    /// More segments of a version that is being read.
+    ///
+    /// A version that is overwritten or deleted meanwhile remains readable. It is released only
+    /// when the reader's `Watermark::reads_below` passes the Raft log index of that change.
     Segments {
         bucket: BucketId,
         key: ObjectKey,
@@ -549,9 +559,9 @@ pub enum IndexQuery {
     },
     /// One page of a listing, of this group's keys only.
     List(ListRequest),
-    /// This group's uploads in progress, starting after the (key, upload id) in `after`. Returns at
-    /// most `limit` or `LIST_KEYS_MAX` uploads, whichever is lower. The only header returned for an
-    /// upload is its storage class.
+    /// This group's uploads in progress. `after` is the key and upload id after which the page
+    /// starts. Returns at most `limit` or `LIST_KEYS_MAX` uploads, whichever is lower. The only
+    /// header returned for an upload is its storage class.
     Uploads {
         bucket: BucketId,
         prefix: String,
@@ -572,8 +582,8 @@ pub enum IndexQuery {
     /// min(`limit`, [`STRIPES_MAX`]) rows.
     Stripes { after: Option<StripeId>, limit: u32 },
     /// An object's manifest, and the segments of one part. The manifest's body lists only that
-    /// part, and is empty if the part does not exist. For a non-multipart object, the manifest has
-    /// no body and the segments cover the whole object.
+    /// part, and is empty if the part does not exist. For a non-multipart object, the body is empty
+    /// and the segments cover the whole object.
     ObjectPart {
         bucket: BucketId,
         key: ObjectKey,
@@ -582,7 +592,8 @@ pub enum IndexQuery {
     },
     /// Like `Stripes`, but only rows with overrides.
     StripesWithOverrides { after: Option<StripeId>, limit: u32 },
-    /// The states of the first [`STRIPE_STATES_MAX`] of these stripes, in order.
+    /// The state of each of these stripes, in order. Only the first [`STRIPE_STATES_MAX`] are
+    /// looked up.
     StripeStates { stripes: Vec<StripeId> },
     /// The oldest overwritten or deleted data that is waiting to be released. A gateway sends this
     /// query to learn whether its own reads are blocking the release.
@@ -647,10 +658,11 @@ pub enum IndexQuery {
     },
     /// The progress of this group's lifecycle scan.
     Lifecycle,
-    /// This group's usage for the first [`USAGE_BUCKETS_MAX`] of these buckets, in order.
+    /// The usage of each of these buckets within this group, in order. Only the first
+    /// [`USAGE_BUCKETS_MAX`] are looked up.
     Usage { buckets: Vec<BucketId> },
-    /// Small objects that are worth repacking, that is, rewriting into stripes that they share with
-    /// other objects.
+    /// Small objects that are worth repacking. Repacking rewrites an object into a stripe that it
+    /// shares with other objects.
     Repackable {
         /// Resume the scan after this row key.
         after: Option<Vec<u8>>,
@@ -661,9 +673,9 @@ pub enum IndexQuery {
     },
     /// The number of stripes of each shape (number of data shards).
     Shapes,
-    /// Batch read: returns each key's current version and the segments of its half-open byte range.
-    /// After the response, the caller must check that no split has moved these keys to another
-    /// group.
+    /// Looks up several keys at once. For each key, returns the current version and the segments of
+    /// the given half-open byte range. After the response, the caller must check that no split has
+    /// moved these keys to another group.
     Objects {
         bucket: BucketId,
         keys_and_ranges: Vec<(ObjectKey, (u64, u64))>,

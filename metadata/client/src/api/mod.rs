@@ -1,9 +1,9 @@
 //! The metadata service's API: commands that change its state, queries that read it, and their
 //! responses.
 //!
-//! These are plain data types. Group 0 holds the cluster map, buckets, users and leases
-//! ([`cluster`]). Object keys are partitioned among metadata groups 1..n, each of which holds the
-//! objects, uploads and stripe rows of its keys ([`index`]).
+//! These are plain data types. The metadata is partitioned among Raft groups. Group 0 holds the
+//! cluster map, buckets, users and leases ([`cluster`]). Groups 1..n each hold the objects, uploads
+//! and stripes of some of the object keys ([`index`]).
 
 pub mod backup;
 pub mod cluster;
@@ -33,15 +33,16 @@ pub use memo::Memo;
 use serde::{Deserialize, Serialize};
 use tenfour_types::{CommandId, ConfigVersion};
 
-/// A command with an id, so that it is applied only once, however often it is sent.
+/// A command for one of groups 1..n. It carries an id, so that it is applied only once, however
+/// often it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Envelope<C> {
     /// The metadata group stores its reply under this id, for retransmissions. The reply is
     /// discarded once the sender reports that all its commands up to this id have finished.
     pub id: CommandId,
-    /// The config version under which the sender authorized the command. A metadata group that has
-    /// committed a later config version rejects the command with [`IndexRejection::StaleConfig`],
-    /// and the sender then authorizes the request again.
+    /// The version of the config (buckets and users) under which the sender authorized the command.
+    /// A metadata group that has committed a later version rejects the command with
+    /// [`IndexRejection::StaleConfig`]. The sender then authorizes the request again.
     pub config: ConfigVersion,
     pub command: C,
 }

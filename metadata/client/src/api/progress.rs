@@ -22,22 +22,23 @@ pub struct RepairProgress {
 /// Progress of a node's garbage collection, counted since the process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GcProgress {
-    /// Completed rounds (passes over all the node's disks), including rounds skipped because
-    /// nothing had changed.
+    /// Number of completed passes over all the node's disks. Passes that were skipped because
+    /// nothing had changed are counted too.
     pub rounds: u64,
-    /// Shard copies tombstoned as garbage.
+    /// Number of stored shards that were marked as deleted (tombstoned) because they were garbage.
     pub copies_tombstoned: u64,
     pub bytes_tombstoned: u64,
-    /// Shard copies seen in the last round whose stripe is not committed yet, but may still be.
+    /// Number of shards in the last round whose stripe is not committed yet, but may still be
+    /// committed.
     pub copies_undecided: u64,
-    /// Shard copies seen in the last round whose stripe is unknown to the metadata service. These
-    /// copies are kept.
+    /// Number of shards in the last round whose stripe is unknown to the metadata service. These
+    /// shards are kept.
     pub copies_unknown: u64,
     /// Number of disks on which garbage collection is suspended, because the metadata may have been
     /// restored or reinitialised. The node detects this by comparing the `StateMark` stored on the
     /// disk with the metadata service's.
     pub disks_suspended: u32,
-    /// Bytes of tombstoned shard copies whose space has not been reclaimed yet.
+    /// Bytes of tombstoned shards whose space has not been reclaimed yet.
     pub bytes_dead: u64,
     /// Bytes moved by compaction.
     pub bytes_moved: u64,

@@ -1,12 +1,14 @@
-//! Finds the backups needed to restore a point in time: a full backup, and the incremental backups
-//! on top of it.
+//! Finds the chain of backups needed to restore a point in time: a full backup, and the incremental
+//! backups on top of it.
 //!
-//! For each metadata group except group 0, an incremental backup covers a range of Raft log
-//! indexes, from a base index to the backup's own index. It holds the latest value of every row
-//! that changed in that range. It can therefore be applied on top of any backup of the same series
-//! whose snapshots lie within those ranges. (Each restore starts a new series.) Usually that is its
-//! parent, the backup that supplied the base indexes. It can also be a full backup that was still
-//! being written when the incremental one was taken.
+//! The metadata is partitioned among Raft groups. Every backup contains all of group 0. For each
+//! other group, an incremental backup covers a range of Raft log indexes, from a base index to its
+//! own snapshot's index. It holds the latest value of every row that changed in that range.
+//!
+//! An incremental backup can therefore be applied on top of any backup whose snapshots lie within
+//! its ranges. Usually that is its parent, the backup that supplied the base indexes. It can also
+//! be a full backup that was still being written when the incremental one was taken. Both backups
+//! must belong to the same series; each restore starts a new series.
 //!
 //! The chain with the fewest bytes is chosen. If a backup is missing or damaged, another chain may
 //! bypass it.
@@ -48,8 +50,9 @@ impl BackupChain {
     }
 }
 
-/// The total size in bytes of a chain, and the position in `SmallestChains::backups` of its second-to-last
-/// backup (`None` if the chain is a single full backup).
+/// The last step of a chain. Holds the chain's total size in bytes, and the position of the
+/// previous backup in `SmallestChains::backups`. The position is `None` if the chain is a single
+/// full backup.
 type ChainLink = (u64, Option<usize>);
 
 /// For each complete backup, the chain with the fewest bytes that ends at that backup.
@@ -62,7 +65,7 @@ pub struct SmallestChains<'a> {
 }
 
 impl<'a> SmallestChains<'a> {
-    /// `complete_backups` must contain only backups that have all their chunks.
+    /// `complete_backups` must contain only backups whose data is fully available on the disks.
     pub fn new(complete_backups: impl IntoIterator<Item = &'a Backup>) -> Self {
         let mut backups: Vec<&Backup> = complete_backups.into_iter().collect();
         // Ignore group 0: every backup contains that whole group, so its log index does not
@@ -108,8 +111,8 @@ impl<'a> SmallestChains<'a> {
         Self { backups, links }
     }
 
-    /// Returns the chain with the fewest bytes that ends at a backup. If there is none, returns the
-    /// number of a required backup that is missing or incomplete.
+    /// Returns the chain with the fewest bytes that ends at backup `backup_number`. If there is
+    /// none, the error is the number of a required backup that is missing or incomplete.
     pub fn chain_to(&self, backup_number: u64) -> Result<BackupChain, u64> {
         let mut position_in_backups = self.position_of(backup_number).ok_or(backup_number)?;
         let newest_backup = self
@@ -137,7 +140,7 @@ impl<'a> SmallestChains<'a> {
         })
     }
 
-    /// Returns the number of the nearest missing ancestor of `build_backup`.
+    /// Returns the number of the nearest missing ancestor of `backup`.
     fn missing_ancestor(&self, backup: &Backup) -> u64 {
         let mut oldest_ancestor = backup;
         while let Some(parent) = self

@@ -1,4 +1,4 @@
-//! The contents of the disks, as storage nodes report them to a restore.
+//! What the storage nodes report about their disks' contents during a metadata restore.
 
 use tenfour_types::{Digest, DiskId, LeaseId, NodeId, ShardIndex, StripeId};
 
@@ -16,7 +16,8 @@ pub struct StoredShard {
 /// Ids that appear on the disks, which a restored cluster must not allocate again.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
-    /// The highest lease id in any stripe id on the disks.
+    /// The highest gateway lease id found on the disks. Each stripe id contains the id of the lease
+    /// that wrote it.
     pub highest_lease_id: LeaseId,
     /// The highest backup number, including incomplete backups.
     pub highest_backup_number: u64,

@@ -4,15 +4,19 @@
 //! stored as a regular stripe. All chunks of a backup have the same shape (number of data shards).
 //!
 //! A backup must be discoverable without any metadata, so no table references its stripes. Instead,
-//! the stripe ids identify the backup. They hold a reserved metadata group
-//! ([`MetaGroupId::BACKUP_STRIPES`]), the backup number in the `lease` field, and the chunk number in the
-//! `counter` field.
+//! the fields of each [`StripeId`] identify the backup:
 //!
-//! Chunk 0 is the catalogue. It is written last, so a backup without a catalogue is incomplete. A
-//! [`Backup`] is either full or incremental. An incremental backup is restored on top of earlier
-//! ones ([`SmallestChains`]). See `docs/adr/0009-metadata-backup.md` for the reasons.
+//! - `meta_group` is the reserved value [`MetaGroupId::BACKUP_STRIPES`];
+//! - `lease` is the backup number;
+//! - `counter` is the chunk number.
 //!
-//! This module does no I/O: gateways write the stripes, and the restore reads them from the disks.
+//! Chunk 0 is the catalogue, which lists the other chunks. It is written last, so a backup without
+//! a catalogue is incomplete.
+//!
+//! A [`Backup`] is either full or incremental. An incremental backup is restored on top of earlier
+//! ones, which [`SmallestChains`] selects. `docs/adr/0009-metadata-backup.md` explains the design.
+//!
+//! This module does no I/O. Gateways write the stripes, and a restore reads them from the disks.
 
 mod chain;
 mod inventory;
@@ -26,13 +30,14 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{ClusterId, LeaseId, MetaGroupId, Shape, StripeId, Wire};
 
-/// Backup stripes have no stripe row, so their shape is encoded in the stripe id. The counter's
-/// bits from this position up hold `DATA_SHARDS` minus the stripe's number of data shards. This is
-/// part of the on-disk format.
+/// Bit position of the shape within a backup stripe's `counter`. The bits from here up hold
+/// `DATA_SHARDS` minus the stripe's number of data shards. The shape must be in the id, because no
+/// metadata describes backup stripes. This is part of the on-disk format.
 const OMITTED_SHARDS_SHIFT: u32 = 56;
 
-/// Returns the stripe id that a backup's chunk has if it is stored as a full 10+4 stripe. Any other
-/// shape gives the chunk a higher id (see [`stripe_id_with_shape`]). Chunk 0 is the catalogue.
+/// Returns the stripe id of a backup's chunk, assuming that it is stored as a full 10+4 stripe. For
+/// other shapes, pass the result to [`stripe_id_with_shape`], which returns a higher id. Chunk 0 is
+/// the catalogue.
 pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
     StripeId {
         meta_group: MetaGroupId::BACKUP_STRIPES,
@@ -62,14 +67,14 @@ pub fn chunk_shape(stripe_id: StripeId) -> Option<Shape> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
     pub catalogue: Catalogue,
-    /// The id of the backup's series, or 0 if the backup was taken before feature level 3. Only
-    /// backups of the same series build on each other, and a restore starts a new series.
+    /// The id of the backup's series, or 0 if the backup was taken before feature level 3. Each
+    /// restore starts a new series. A backup builds only on backups of its own series.
     pub series_id: u128,
     /// For an incremental backup, the number of the backup that it is based on; 0 for a full
     /// backup.
     pub parent_number: u64,
-    /// For an incremental backup, the base log index of each metadata group 1..n. The backup holds
-    /// the changes after that index. Empty for a full backup.
+    /// For an incremental backup, the base Raft log index of each group that holds objects. The
+    /// backup holds the changes after that index. Empty for a full backup.
     pub base_log_indexes: Vec<(MetaGroupId, u64)>,
 }
 

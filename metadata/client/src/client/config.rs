@@ -12,10 +12,10 @@ use tenfour_types::limits::CONFIG_LOG_VERSIONS;
 /// How much of the config a client loads and keeps up to date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigScope {
-    /// Buckets, users, their settings, and the assignment of key slots to metadata groups.
+    /// Everything: buckets, users, their settings, and the routing table.
     Full,
-    /// Only the config version and the assignment of key slots (hash partitions of the object keys)
-    /// to metadata groups. These suffice to route requests. Buckets and users may be missing.
+    /// Only the config version and the routing table, which assigns hash partitions of the object
+    /// keys (key slots) to metadata groups. Buckets and users may be missing.
     RoutingOnly,
 }
 
@@ -51,8 +51,8 @@ impl Metadata {
         {
             return Ok(self.cache_config(config));
         }
-        // Let only one caller load all pages. Callers that waited for the lock then need only the
-        // changes since that load.
+        // Let only one caller load the whole config. Callers that waited for the lock then need
+        // only the changes since that load.
         let _load_guard = self.inner.config_load_lock.lock().await;
         let cached_config: Arc<Config> = self.config();
         let config = match self
@@ -86,7 +86,8 @@ impl Metadata {
         if config.version == ConfigVersion::default() {
             return Ok(None);
         }
-        // Each batch covers at least one version, so this many batches cover the whole change log.
+        // The service keeps the changes of the last `CONFIG_LOG_VERSIONS` versions. Each batch
+        // covers at least one version, so this many batches cover them all.
         for _ in 0..CONFIG_LOG_VERSIONS {
             let query = ClusterQuery::ConfigUpdates {
                 known_version: config.version,
@@ -103,8 +104,8 @@ impl Metadata {
         Err(too_many_changes_error())
     }
 
-    /// Loads the whole config page by page. Pages are read at different versions, so the changes
-    /// since the first page are replayed to make the result consistent.
+    /// Loads the whole config page by page. The config may change between pages. In that case, the
+    /// changes since the first page are replayed to make the result consistent.
     async fn load_config_pages(&self) -> Result<Config, MetadataError> {
         let (mut config, mut cursor, mut initial_version) = (Config::default(), None, None);
         loop {
@@ -141,8 +142,9 @@ impl Metadata {
         }
     }
 
-    /// Fetches the config at feature levels below [`CONFIG_ENTRIES_LEVEL`]. At those levels, the config
-    /// is sent as one message, and changes are sent as binary deltas of its encoding.
+    /// Fetches the config at feature levels below [`CONFIG_ENTRIES_LEVEL`]. At those levels, the
+    /// config is sent as one message, and changes are sent as binary deltas of the serialized
+    /// config.
     async fn fetch_unpaged_config(
         &self,
         cached_config: &Config,
@@ -177,8 +179,8 @@ impl Metadata {
     }
 }
 
-/// Applies binary deltas to the config's encoding. Returns `None` if they were computed against a
-/// different config.
+/// Applies binary deltas to the serialized form of `config`. Returns `None` if they were computed
+/// against a different config.
 fn apply_deltas(config: &Config, deltas: &[Arc<Delta>]) -> Option<Config> {
     let mut encoded_config: Vec<u8> = postcard::to_stdvec(config).ok()?;
     for delta in deltas {

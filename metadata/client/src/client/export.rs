@@ -1,15 +1,15 @@
-//! Exports a consistent snapshot of all Raft groups, in chunks. *Freezing* a group makes one of its
-//! replicas keep a point-in-time snapshot of it; the group keeps serving requests.
+//! Exports a consistent snapshot of all metadata Raft groups, in chunks. Group 0 holds the cluster
+//! configuration, and groups 1..n hold objects. To *freeze* a group is to make one of its replicas
+//! keep a point-in-time snapshot of it. The group keeps serving requests.
 //!
 //! **Why the snapshot is consistent.** The groups are linked only by fences. A fence is a numbered
-//! change in group 0 (the cluster configuration group), which every other metadata group commits in
-//! order.
+//! change in group 0, which every other group commits in order.
 //!
 //! Groups 1..n are frozen first, then group 0. Each snapshot records the number of its last fence.
-//! A group's number never exceeds that of group 0, and both only increase. So if the two are equal,
-//! no fence was issued or committed between the two freezes, and the two snapshots agree. If they
-//! differ for any group (because a process joined or left, or a bucket changed), all groups are
-//! frozen again.
+//! Fence numbers only increase, and no group is ever ahead of group 0. So if a group's number
+//! equals that of group 0, no fence was issued or committed between the two freezes, and the two
+//! snapshots agree. If any group's number differs, all groups are frozen again. That happens when a
+//! process joins or leaves, or a bucket changes.
 //!
 //! Groups 1..n need not be frozen at the same time, because each object is described entirely by
 //! one group. The groups share no keys. If two groups share a stripe after a split, each has its
@@ -52,9 +52,9 @@ type ConnectionResults = [Result<Arc<Connection>, LinkError>];
 pub type GroupLogIndexes = BTreeMap<MetaGroupId, u64>;
 
 impl Metadata {
-    /// Freezes a consistent snapshot of all groups, and returns group 0 followed by groups 1..n.
-    /// The snapshot contains everything acknowledged before the call. Groups 1..n are frozen on a
-    /// follower if possible.
+    /// Freezes a consistent snapshot of all groups. Returns the export of group 0, followed by
+    /// those of groups 1..n. The snapshot contains everything acknowledged before the call. Groups
+    /// 1..n are frozen on a follower if possible.
     pub async fn export_all(&self) -> Result<Vec<GroupExport>, MetadataError> {
         self.export_with_retry(None)
             .await?
@@ -70,9 +70,9 @@ impl Metadata {
         self.export_with_retry(Some(base_log_indexes)).await
     }
 
-    /// Lets the replicas discard the row changes that they keep for incremental backups, up to
-    /// these log indexes. Best effort: a replica that misses the request just keeps them for
-    /// longer.
+    /// Lets the replicas discard their change logs up to these Raft log indexes. A change log holds
+    /// the row changes that incremental backups need. This is best effort. A replica that misses
+    /// the request just keeps the changes for longer.
     pub async fn trim_change_logs(&self, log_indexes: &GroupLogIndexes) {
         for connection in self
             .open_dedicated_connections()

@@ -1,5 +1,5 @@
-//! Keeps a client's cluster map and config up to date: a long poll detects changes, and a
-//! linearizable read fetches them.
+//! Keeps a client's cached cluster map and config (buckets and users) up to date. A long poll
+//! detects changes, and a linearizable read fetches them.
 //!
 //! A poll is served from one replica's applied state, and that replica may lag or be partitioned.
 //! Polls therefore rotate through the replicas, and the map is also read periodically. After each
@@ -25,10 +25,11 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum and maximum delay after a failed poll, so that restarting replicas are not overwhelmed.
 const POLL_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(2));
-/// The maximum random delay between polls is this value times the number of nodes, up to
-/// `JITTER_MAX`. When many nodes start, each registration creates a new map epoch. Without a delay,
-/// every client would fetch every epoch separately. In a large cluster, that costs a thousand
-/// queries per epoch.
+/// The client waits for a random time between polls. The maximum wait is this value times the
+/// number of nodes, capped at `JITTER_MAX`.
+///
+/// When many nodes start, each registration creates a new map epoch. Without the wait, every client
+/// would fetch every epoch separately. In a large cluster, that costs a thousand queries per epoch.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
 /// Approximate interval at which the map is read even if no poll reports a change.

@@ -1,5 +1,5 @@
-//! Routes requests to metadata groups 1..n, including during a split, which moves half of a group's
-//! keys to a new group.
+//! Routes requests to metadata groups 1..n, the Raft groups that hold objects. Routing must stay
+//! correct during a split, which moves half of a group's keys to a new group.
 //!
 //! Each response carries a *split version*: the config version of the last split that the
 //! responding group knows of. If it differs from this client's split version, a request for a
@@ -10,10 +10,10 @@
 //! all groups is therefore complete if the set of groups ([`Metadata::index_groups`]) did not
 //! change during the scan.
 //!
-//! A stripe's id names the group that the stripe was written for, but after splits the stripe's
-//! objects may belong to several groups. Two kinds of request therefore go to the original group
-//! and to all groups split from it: stripe state queries, and repair's updates of shard locations
-//! (overrides).
+//! A stripe's id names the group that the stripe was written for. After splits, however, the
+//! stripe's objects may belong to several groups. Queries of a stripe's state therefore go to the
+//! original group and to all groups split from it. So do the commands with which repair updates a
+//! stripe's overrides. An override records that a shard is not on its assigned disk.
 
 use crate::api::index::replication::QueueChange;
 use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
@@ -59,7 +59,7 @@ fn depends_on_key_ownership(query: &IndexQuery) -> bool {
         | IndexQuery::StripesWithOverrides { .. }
         | IndexQuery::StripesMatching { .. }
         | IndexQuery::StripeIds { .. } => true,
-        // Bucket 0 holds no client objects; querying it only checks that the group responds.
+        // Bucket id 0 holds no objects. Clients query it only to check that the group responds.
         IndexQuery::IsEmpty { bucket } => bucket.0 > 0,
         _ => false,
     }
@@ -96,7 +96,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
 
 /// Returns the cluster feature level that a command needs. The level normally depends only on the
 /// command's variant. It is higher if the command names a version id that was imported from another
-/// store. An S3 client can send such an id at any feature level.
+/// store. That needs checking here, because an S3 client can send such an id at any feature level.
 fn required_level_for_command(command: &IndexCommand) -> Level {
     match command {
         IndexCommand::DeleteVersion {
@@ -147,8 +147,8 @@ impl Metadata {
         groups
     }
 
-    /// Returns `group`, followed by the groups split from it. A stripe table row first committed to
-    /// `group` may now be in any of them.
+    /// Returns `group`, followed by the groups split from it. A stripe's row that was first
+    /// committed to `group` may now be in any of them.
     pub fn group_with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         self.config().split_history.with_descendants(group)
     }
@@ -343,9 +343,9 @@ impl Metadata {
     }
 }
 
-/// Merges the states that two groups report for one stripe, where one group was split from the
-/// other or both from a common ancestor. A shard is still needed if either group's row needs it, or
-/// if a row may still be committed.
+/// Merges the states that two groups report for one stripe. Both groups descend from the stripe's
+/// original group, or are that group. A shard is still needed if either group's row needs it, or if
+/// a row may still be committed.
 fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
     match (left, right) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,

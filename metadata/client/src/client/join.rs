@@ -1,5 +1,5 @@
-//! The client side of joining a cluster: a machine that has a join token, but no cluster key yet,
-//! fetches its configuration from a metadata replica.
+//! The client side of joining a cluster. A new machine has a join token, but no cluster key yet. It
+//! uses the token to fetch its configuration from a metadata replica.
 
 use crate::net::{ConnectionKeys, Frame, FrameKind, JoinToken};
 use std::io;
@@ -33,7 +33,8 @@ pub enum JoinError {
 /// The response to a join request. It does not implement `Debug`, because the payload may contain
 /// keys.
 pub struct JoinResponse {
-    /// The configuration, as supplied by the process that hosts the replica. Opaque to this crate.
+    /// The new machine's configuration, as supplied by the process that hosts the replica. Opaque
+    /// to this crate.
     pub payload: Vec<u8>,
     /// The local address from which this machine reached the replica.
     pub local_address: IpAddr,

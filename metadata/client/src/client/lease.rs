@@ -1,14 +1,19 @@
-//! A gateway's lease: its session with the metadata service. The lease assigns sequence numbers to
-//! the gateway's commands and stripes, and tracks which of them are undecided (have no known
-//! outcome yet). Each command, stripe or read in progress is represented by a ticket.
+//! A gateway's lease, which is its session with the metadata service. The lease assigns sequence
+//! numbers to the gateway's commands and stripes. It tracks which of them are *undecided*, meaning
+//! that their outcome is not known yet. Each command, stripe or read in progress is represented by
+//! a ticket.
 //!
-//! The lease periodically sends each metadata group a *watermark*. The watermark consists of a
-//! command number, a stripe number and a Raft log index. All of the lease's commands, stripes and
-//! reads below those values have finished, so the group can free the data that they needed.
+//! The lease periodically publishes a *watermark* to each metadata Raft group. The watermark
+//! consists of a command number, a stripe number and a Raft log index. All of the lease's commands,
+//! stripes and reads below those values have finished, so the group can free the data that they
+//! needed. The log index is called the *read floor*. It is the lowest index whose data the lease's
+//! reads may still use.
+//!
+//! A *pending release* is overwritten or deleted data that a group has not freed yet.
 //!
 //! Invariant: a watermark never passes an undecided command or stripe, or a read in progress. A
 //! ticket that is dropped undecided therefore holds the watermark back until the lease ends. A
-//! lease is either ended explicitly, or ends when its holder acquires another lease, as a gateway
+//! lease can be ended explicitly. It also ends when its holder acquires another lease, as a gateway
 //! does after a crash.
 
 mod numbers;
@@ -33,15 +38,13 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, St
 use tickets::StripeTicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// An idle lease checks once in this many publish intervals whether to publish its *read floor*.
-/// The read floor is the lowest Raft log index whose data the lease's reads may still use.
+/// Once in this many publish intervals, an idle lease checks whether to publish its read floor.
 const INTERVALS_PER_IDLE_CHECK: u64 = 10;
 /// An idle lease publishes only if its read floor has advanced by this many log entries, or if the
 /// published floor prevents a group from freeing overwritten or deleted data.
 const IDLE_FLOOR_ADVANCE_MIN: u64 = 64;
-/// Maximum number of watermarks sent per publish interval to a group with pending releases
-/// (overwritten or deleted data that is not freed yet). The group frees one batch per watermark,
-/// and millions of entries may be pending after a backup.
+/// Maximum number of watermarks sent per publish interval to a group with pending releases. The
+/// group frees one batch per watermark, and millions of releases may be pending after a backup.
 const RELEASE_BATCHES_MAX: usize = 32;
 /// A group that takes longer than this to release one batch is considered busy, and gets no further
 /// watermarks until the next publish interval.
@@ -62,8 +65,8 @@ struct LeaseInner {
 #[derive(Default)]
 struct LeaseState {
     command_numbers: SequenceTracker,
-    /// All metadata groups share one sequence. After a split, a stripe may be committed in a group
-    /// other than the one named in its id.
+    /// Stripe numbers form one sequence for all metadata groups. After a split, a stripe may be
+    /// committed in a group other than the one named in its id.
     stripes: SequenceTracker,
     /// Reads in progress, numbered in the order in which they started.
     read_numbers: SequenceTracker,
@@ -91,8 +94,8 @@ enum PublishReason {
 #[derive(Default)]
 struct GroupState {
     /// Sequence number of the first read that started after this lease learned of the group. If the
-    /// group was created by a split, earlier reads queried its parent. Those reads may still depend
-    /// on data that now belongs to this group.
+    /// group was created by splitting another, earlier reads queried that other group. Those reads
+    /// may still depend on data that now belongs to this group.
     first_read_number: u64,
     /// Number of reads in progress at each Raft log index.
     read_counts_by_index: BTreeMap<u64, usize>,
@@ -105,7 +108,7 @@ struct GroupState {
 }
 
 impl GroupState {
-    /// Registers a read at this log index.
+    /// Registers a read at this log index, which keeps the read floor from passing the index.
     fn pin(&mut self, log_index: u64) {
         self.highest_applied_index = self.highest_applied_index.max(log_index);
         *self.read_counts_by_index.entry(log_index).or_default() += 1;
@@ -191,7 +194,7 @@ impl Lease {
         }
     }
 
-    /// Allocates the next stripe id, for objects of `group_state_mut`.
+    /// Allocates the next stripe id, for a stripe that will hold objects of `group`.
     pub fn allocate_stripe(&self, group: MetaGroupId) -> StripeTicket {
         let counter = self.inner.state.lock().stripes.allocate();
         let id = StripeId {
@@ -206,8 +209,10 @@ impl Lease {
         }
     }
 
-    /// Keeps the data that a read saw at this log index from being freed, until the ticket is
-    /// dropped. Must be called immediately after the response arrives, with no `.await` in between.
+    /// Pins a log index, so that the data that a read saw there is not freed until the ticket is
+    /// dropped.
+    ///
+    /// Must be called immediately after the response arrives, with no `.await` in between.
     /// [`Lease::query`] avoids this restriction by pinning before it sends the query.
     pub fn pin_read(&self, group: MetaGroupId, log_index: u64) -> ReadTicket {
         let mut state = self.inner.state.lock();
@@ -389,8 +394,8 @@ impl LeaseInner {
     }
 
     /// Resends the same watermark while the group has more data to free, up to
-    /// `RELEASE_BATCHES_MAX` times. The watermark is not advanced, because a reader must have a
-    /// whole publish interval to acquire a ticket after it receives its response.
+    /// `RELEASE_BATCHES_MAX` times. The watermark is not advanced between sends, because a reader
+    /// must have a whole publish interval to acquire a ticket after it receives its response.
     ///
     /// After each batch, sleeps for as long as the batch took. This leaves the group time for other
     /// work.
@@ -415,7 +420,8 @@ impl LeaseInner {
         Ok(())
     }
 
-    /// Returns the next watermark, if it is worth publishing.
+    /// Updates the group's read floor, and returns the resulting watermark if it is worth
+    /// publishing.
     fn next_watermark(
         &self,
         group: MetaGroupId,

@@ -1,8 +1,8 @@
-//! The client's view of the cluster feature level. The level only increases, so a feature that was
-//! allowed stays allowed.
+//! The client's view of the cluster feature level, which determines the enabled messages and
+//! formats. The level only increases, so a feature that was allowed stays allowed.
 //!
 //! Invariant: a client sends a message that was introduced at feature level N only once the cluster
-//! has reached level N, because an older replica could not apply the message.
+//! has reached level N. An older replica could not apply the message.
 
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse, LevelStatus};
 use crate::client::{Metadata, MetadataError};
@@ -20,8 +20,9 @@ impl Metadata {
         Level(self.inner.level.load(Ordering::Relaxed))
     }
 
-    /// Fetches the cluster's feature level and the processes that prevent raising it, and updates
-    /// the cached level. If a replica predates feature levels, reports level 1.
+    /// Fetches the cluster's feature level, and updates the cached level. The result also lists the
+    /// processes that prevent raising the level. If a replica predates feature levels, the result
+    /// is level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
         match self
             .cluster_query_without_level_check(ClusterQuery::Level)

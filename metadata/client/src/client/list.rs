@@ -1,5 +1,5 @@
-//! Object listings. Fetches one page from each metadata group that stores objects (all but group
-//! 0), and merges the pages in key order.
+//! Object listings. Object keys are hashed across several metadata Raft groups, so a listing
+//! fetches one page from each group and merges the pages in key order.
 
 use crate::api::index::{IndexResponse, VersionListEntry, VersionPage, VersionsRequest};
 use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};
@@ -7,9 +7,9 @@ use crate::client::{Metadata, MetadataError, invalid_response_error};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
-    /// Returns one page of the object listing, merged from all groups, and the newest config
-    /// version that any group has committed. The page reflects every write acknowledged before the
-    /// call.
+    /// Returns one page of the object listing, merged from all groups. The page reflects every
+    /// write acknowledged before the call. Also returns the newest version of the config (buckets
+    /// and users) that any group has committed.
     pub async fn list(
         &self,
         request: ListRequest,
@@ -85,9 +85,9 @@ impl Entry for VersionListEntry {
     }
 }
 
-/// Merges sorted pages and deduplicates common prefixes. The `bool` of each page, and of the
-/// result, says whether more entries follow. All versions of a key come from one metadata group, so
-/// their order is preserved.
+/// Merges sorted pages and deduplicates common prefixes. In each page and in the result, the `bool`
+/// says whether more entries follow. All versions of a key come from one metadata group, so their
+/// order is preserved.
 fn merge_pages<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // A group with a truncated page may have more entries after that page's last key. Cut the
     // merged list off at the smallest such key.

@@ -1,5 +1,5 @@
-//! Placement of metadata groups on replicas, and membership changes, for clusters in which not
-//! every replica hosts every group.
+//! Placement of metadata Raft groups on replicas, and membership changes. This module serves
+//! clusters in which not every replica hosts every group.
 
 use crate::api::cluster::GroupLocations;
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
@@ -48,7 +48,7 @@ impl Metadata {
             .await
     }
 
-    /// Replaces a replica in all its groups: the new replica joins as a learner, and then becomes a
+    /// Replaces a replica in all its groups. The new replica joins as a learner, and then becomes a
     /// voter wherever the old replica was one. Idempotent.
     pub async fn replace_replica(
         &self,

@@ -1,4 +1,7 @@
-//! Operator functions: replica status and membership changes.
+//! Functions for operators: the status of the metadata replicas, and Raft membership changes.
+//!
+//! Each replica takes part in several Raft groups. A *link* is a connection to one replica that
+//! reconnects on demand.
 
 use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
 use crate::net::{Frame, FrameKind, Link, LinkError, METRICS_REQUEST_BODY, MembersRequest};
@@ -18,10 +21,9 @@ pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const LAG_POLL_INITIAL_BACKOFF: Duration = Duration::from_millis(8);
 /// Timeout for connecting to a replica in order to learn its id.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a digest request, which makes a replica read all its tables.
+/// Timeout of a request for a table digest, which makes a replica read all its tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time allowed for a new replica to catch up with one group. After a timeout, the caller must
-/// retry.
+/// Time allowed for a new replica to catch up in one group. After a timeout, the caller must retry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a group's full memtables have been waiting to be flushed to disk on one replica.
@@ -33,8 +35,8 @@ pub struct FlushWait {
 }
 
 impl Metadata {
-    /// Fetches the status of all known replicas concurrently. Waits up to a second for each lagging
-    /// voter to reach the applied index that its leader reported.
+    /// Fetches the status of all known replicas concurrently. If a voter lags behind its leader's
+    /// applied index, waits up to a second for it to catch up.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let initial_links = self.inner.router.links();
@@ -102,8 +104,8 @@ impl Metadata {
     }
 
     /// Returns how long full memtables have been waiting to be flushed, on each replica that
-    /// reports this. The value is sampled periodically. It is near zero unless flushing has
-    /// stalled, in which case the replica's memory and disk are filling up.
+    /// reports this. Replicas sample the value periodically. It is normally near zero. A high value
+    /// means that flushing has stalled, and that the replica's memory and disk are filling up.
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
         let links = self.inner.router.links();
         // Any non-empty request body makes the replica append the flush waits to its status.
@@ -151,9 +153,11 @@ impl Metadata {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Returns the address, the applied index and a digest of the group's tables for each replica
-    /// that responds. Replicas at the same applied index must have equal digests. Each replica
-    /// reads all its rows to compute the digest.
+    /// Asks every replica for a digest of the group's tables. Returns the address, applied index
+    /// and digest of each replica that responds.
+    ///
+    /// Replicas at the same applied index must have equal digests. Each replica reads all its rows
+    /// to compute the digest.
     pub async fn table_digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
         let links = self.inner.router.links();
         let requests = links.iter().map(|link| async move {
@@ -250,7 +254,7 @@ impl Metadata {
         let mut next_group = Some(MetaGroupId(0));
         while let Some(group) = next_group {
             let request = match self.level() {
-                // At feature level 1 the request must list all voters; unlisted members are
+                // At feature level 1, the request must list all voters. Unlisted members are
                 // removed.
                 Level::FIRST => MembersRequest::SetVoters(
                     self.voters_after_change(group, added_voter, removed_replica)
@@ -291,8 +295,8 @@ impl Metadata {
             .collect())
     }
 
-    /// Lets a replica that lost its database rejoin a group under the new id `replica_id`,
-    /// replacing the old member at the same address. Idempotent.
+    /// Lets a replica that lost its database rejoin a group under the new id `replica_id`. It
+    /// replaces the old member at the same address. Idempotent.
     pub async fn rejoin_group(
         &self,
         group: MetaGroupId,
@@ -302,12 +306,12 @@ impl Metadata {
             .await
     }
 
-    /// Returns the group with the next higher id, for applying a membership change to every group
+    /// Returns the group with the next higher id. Used to apply a membership change to every group
     /// in turn.
     ///
-    /// If `group` is the last known group, refreshes the config first: a concurrent split may have
-    /// created another group, which still has the old members. Groups created after that refresh
-    /// inherit the new members.
+    /// If `group` is the last known group, this refreshes the list of groups first. A concurrent
+    /// split may have created another group, which still has the old members. Groups created after
+    /// that refresh inherit the new members.
     pub(super) async fn next_group_after(
         &self,
         group: MetaGroupId,
@@ -343,13 +347,13 @@ impl Metadata {
 }
 
 /// Waits for a lagging replica to catch up, so that normal lag is not reported as a problem. Under
-/// load every follower is a few entries behind; only a follower that stays behind is unfit to take
+/// load, every follower is a few entries behind. Only a follower that stays behind is unfit to take
 /// over as leader.
 ///
-/// `progress_by_group` holds each group's voters and its leader's applied index. This function polls
-/// until the replica has reached that index in every group where it votes, or until the deadline. A
-/// lagging replica is polled at least once. The last log index and applied index of the lagging
-/// groups are updated in `replica_status`.
+/// `progress_by_group` holds each group's leader's applied index, and its voters. This function
+/// polls until the replica has reached that index in every group where it votes, or until the
+/// deadline. A lagging replica is polled at least once. For each lagging group, the log indexes in
+/// `replica_status` are updated.
 async fn wait_for_catch_up(
     replica_link: &Link,
     replica_status: &mut ReplicaStatus,

@@ -1,9 +1,11 @@
-//! The metadata client, which finds Raft leaders, reconnects, and retransmits commands with their
-//! original command id.
+//! The client of the metadata service. It finds Raft leaders, reconnects, and retransmits commands
+//! with their original command id.
 //!
 //! The client caches the cluster map and the config (buckets and users), each with a version. A
 //! linearizable response carries the version that the server used, so that a stale cache can be
-//! detected. A command whose outcome is unknown at the deadline is reported as
+//! detected.
+//!
+//! A command whose outcome is unknown at the deadline is reported as
 //! [`MetadataError::OutcomeUnknown`], never as failed.
 
 mod config;
@@ -54,8 +56,7 @@ use tokio::sync::{Mutex, watch};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Connection options of a metadata client. Unrelated to `Config`, which holds the cluster's
-/// buckets and users.
+/// Connection options of a metadata client.
 #[derive(Clone)]
 pub struct MetadataConfig {
     pub cluster: ClusterId,
@@ -67,7 +68,7 @@ pub struct MetadataConfig {
 }
 
 impl MetadataConfig {
-    /// Creates a configuration with the default timeout of 10 seconds.
+    /// Creates options with the default timeout of 10 seconds.
     pub fn new(
         cluster: ClusterId,
         cluster_key: ClusterKey,
@@ -178,7 +179,7 @@ impl Metadata {
     }
 
     /// Creates a handle without contacting the cluster. Its map and config stay empty until
-    /// refreshed, and it loads only the part of the config that is needed to route requests.
+    /// refreshed. A refresh loads only the part of the config that is needed to route requests.
     pub fn unconnected(options: &MetadataConfig) -> Self {
         Self::unconnected_with_scope(options, ConfigScope::RoutingOnly)
     }
@@ -241,10 +242,12 @@ impl Metadata {
         self.inner.config.load_full()
     }
 
-    /// Sends a command to group 0 (the cluster configuration group). If the change concerns the
-    /// other metadata groups, group 0 forwards it to them, and this returns once they have all
-    /// committed it. If the leader fails, the command is retransmitted under the same random id, so
-    /// it is applied only once.
+    /// Sends a command to metadata group 0, the Raft group that holds the cluster configuration. If
+    /// the change concerns the other groups, group 0 forwards it to them. This function then
+    /// returns only after they have all committed it.
+    ///
+    /// If the leader fails, the command is retransmitted under the same random id, so it is applied
+    /// only once.
     pub async fn cluster_command(
         &self,
         command: ClusterCommand,
@@ -312,9 +315,9 @@ impl Metadata {
 
     /// Sends a node's heartbeat. The timeout is short, since the next heartbeat follows anyway.
     ///
-    /// At feature level 1, a heartbeat with `is_opening` fails with
-    /// [`MetadataError::FeatureLevelTooLow`], because the leader would ignore the flag and mark the
-    /// node as up.
+    /// At feature level 1, a heartbeat with `is_opening` set fails with
+    /// [`MetadataError::FeatureLevelTooLow`]. The leader would ignore the flag, and mark the node
+    /// as up while its disks are still opening.
     pub async fn send_heartbeat(
         &self,
         heartbeat: Heartbeat,
@@ -343,9 +346,9 @@ impl Metadata {
             .await
     }
 
-    /// Acquires a lease, and ends any earlier leases of `holder`. The holder is a gateway's name,
-    /// which must be unique and stable across restarts. If `holder` is empty, no earlier lease is
-    /// ended.
+    /// Acquires a lease, which is a gateway's session with the metadata service. Also ends any
+    /// earlier leases of `holder`, unless `holder` is empty. `holder` is the gateway's name, which
+    /// must be unique and stable across restarts.
     pub async fn acquire_lease(&self, holder: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder).await
     }

@@ -1,5 +1,5 @@
-//! Discovers the replicas' current addresses, which may differ from the configured ones, and
-//! publishes them to subscribers.
+//! Discovers the metadata replicas' current addresses, which may differ from the configured ones,
+//! and publishes them to subscribers.
 
 use super::Metadata;
 use super::members::{STATUS_TIMEOUT, query_replica};

@@ -1,4 +1,5 @@
-//! Reads and changes the S3 bucket replication queues, which the metadata groups store.
+//! Reads and changes the queues of S3 bucket replication. Each metadata Raft group stores a queue
+//! for the objects that it holds. A task is one queued object version.
 
 use crate::api::index::replication::{BACKLOGS_MAX, BacklogView, QueueChange, TaskPage, TaskState};
 use crate::api::{Envelope, IndexCommand, IndexQuery, IndexReply, IndexResponse};
@@ -31,8 +32,8 @@ impl Metadata {
         }
     }
 
-    /// Returns one page of a bucket's pending or failed tasks in `group`, and the config version
-    /// that the group had when it responded.
+    /// Returns one page of a bucket's pending or failed tasks in `group`. Also returns the version
+    /// of the config (buckets and their settings) that the group had when it responded.
     pub async fn replication_tasks(
         &self,
         group: MetaGroupId,

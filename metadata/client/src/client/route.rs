@@ -1,8 +1,8 @@
-//! Finds each metadata group's leader, and routes requests to it.
+//! Finds the leader of each metadata Raft group, and routes requests to it.
 //!
-//! The replica that last responded for a group is tried first. A follower redirects to the leader,
-//! and a replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. Every retry of a command sends
-//! the same bytes, so that the service can recognize duplicates and apply the command only once.
+//! The replica that last responded for a group is tried first. A follower redirects to the leader.
+//! A replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. Every retry of a command sends the
+//! same bytes, so that the service can recognize duplicates and apply the command only once.
 //!
 //! A *link* is a connection to one replica that reconnects on demand. A *position* is an index into
 //! the router's list of links.
@@ -21,8 +21,8 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// Attempt timeout for commands to the cluster configuration group (group 0). It is long, because
-/// such a command may wait until the change has been committed in every other group too.
+/// Timeout of one attempt to send a command to group 0, which holds the cluster configuration. It
+/// is long, because such a command may wait until every other group has committed the change too.
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Attempt timeout for membership changes, which wait for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,8 +49,8 @@ pub(super) struct Router {
     configured_address_count: usize,
     /// Current limit on learned addresses.
     learned_addresses_max: AtomicUsize,
-    /// Where the search for an address to evict starts, as an index among the learned addresses. It
-    /// points approximately at the oldest one.
+    /// Approximate index of the oldest learned address, counted among the learned addresses only.
+    /// The search for an address to evict starts here.
     eviction_cursor: AtomicUsize,
     /// For each group id, the index in `links` of the group's likely leader.
     leader_positions: Vec<AtomicUsize>,
@@ -59,8 +59,8 @@ pub(super) struct Router {
 /// The result of sending a request to one replica.
 enum AttemptOutcome {
     Response(Frame),
-    /// The request had no effect (the replica is unreachable, overloaded or not the leader). Holds
-    /// the likely leader's position in `links`, if known, and the reason for the failure.
+    /// The request had no effect, because the replica is unreachable, overloaded or not the leader.
+    /// Holds the likely leader's position in `links`, if known, and the reason for the failure.
     TryAnotherReplica(Option<usize>, String),
     /// The request may have been applied.
     OutcomeUnknown,
@@ -382,7 +382,7 @@ impl Router {
         let links = self.links.read();
         match links.get(position % links.len().max(1)) {
             Some(link) => Arc::clone(link),
-            // No addresses are known, so return a link to port 0, to which connecting always fails.
+            // No addresses are known. Return a link to port 0, so that connecting always fails.
             None => Arc::new(Link::new(
                 ([127, 0, 0, 1], 0),
                 self.identity.clone(),

@@ -11,7 +11,7 @@ const LAG_ENTRIES_MAX: u64 = 5_000;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupStatus {
     pub group: MetaGroupId,
-    /// The leader that the replica follows.
+    /// The leader, as far as this replica knows.
     pub leader_id: Option<u64>,
     /// The replica's current term.
     pub term: u64,
@@ -37,8 +37,7 @@ pub struct ReplicaStatus {
 pub struct MetadataStatus {
     /// The replicas that responded, with their addresses, ordered by id.
     pub replicas: Vec<(HostPort, ReplicaStatus)>,
-    /// Addresses that did not respond. Addresses that are known to belong to no current member are
-    /// omitted.
+    /// Addresses that did not respond, except those known not to belong to a current member.
     pub unreachable_addresses: Vec<HostPort>,
 }
 
@@ -50,8 +49,8 @@ impl MetadataStatus {
             .map(|(_, group_status)| group_status)
     }
 
-    /// Returns the group's leader, if it responded. A deposed leader that still reports itself as
-    /// leader does not count.
+    /// Returns the replica id of the group's leader, if the leader responded. A deposed leader that
+    /// still reports itself as leader does not count.
     pub fn leader(&self, group: MetaGroupId) -> Option<u64> {
         self.most_authoritative_status(group)
             .filter(|(replica_id, group_status)| group_status.leader_id == Some(*replica_id))
@@ -72,7 +71,7 @@ impl MetadataStatus {
             .filter_map(|group| self.group_status(group))
     }
 
-    /// Returns the leader's applied index and the voters of each group that has a leader.
+    /// For each group that has a leader, returns the leader's applied index and the voter ids.
     pub(super) fn applied_index_and_voters_by_group(
         &self,
     ) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
@@ -97,7 +96,8 @@ impl MetadataStatus {
                 .filter(move |group_status| group_status.group == group)
                 .map(|group_status| (replica.replica_id, group_status))
         });
-        // A higher term alone does not depose a leader: an isolated candidate has one too.
+        // Consider only replicas that know of a leader. An isolated candidate also has a higher
+        // term, but that does not depose the leader.
         let newest_leader_term = group_statuses
             .clone()
             .filter_map(|(_, group_status)| group_status.leader_id.map(|_| group_status.term))

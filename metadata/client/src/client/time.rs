@@ -1,5 +1,5 @@
-//! Updates the cluster time (the clock that is committed through Raft) on demand. Without such an
-//! update, the cluster time lags real time by up to 30 s.
+//! Updates the cluster time on demand. The cluster time is a timestamp that is committed through
+//! Raft. Without on-demand updates, it lags real time by up to 30 s.
 
 use crate::api::{ClusterQuery, IndexQuery, IndexResponse};
 use crate::client::Metadata;

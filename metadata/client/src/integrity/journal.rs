@@ -1,9 +1,10 @@
-//! Truncates fjall's newest journal after its last intact batch.
+//! Truncates the newest journal (write-ahead log) of a fjall database after its last intact batch.
 //!
 //! Commits since the last checkpoint were never synced, so a power cut may leave any of their pages
-//! unwritten. fjall drops an incomplete last batch. However, it refuses to open if a complete batch
-//! has a wrong checksum, which happens if a page inside a value was lost. Truncating is safe,
-//! because the Raft log replays everything after the last intact batch.
+//! unwritten. On recovery, fjall drops an incomplete last batch. But if a page inside a value was
+//! lost, the batch looks complete and has a wrong checksum, and fjall fails to open the database.
+//! Truncating is safe, because everything after the last intact batch is replayed from the Raft
+//! log.
 //!
 //! Older journals are not truncated: fjall synced them when it switched to the next journal, so a
 //! power cut cannot have damaged them.
@@ -59,9 +60,9 @@ fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest_number_and_path.map(|(_, path)| path))
 }
 
-/// Returns the sequence number that follows the newest journal's last intact batch. If its first
-/// batch is already damaged, returns that batch's number. Returns `None` if there is no journal, or
-/// it has no readable batch header.
+/// Returns the sequence number that follows the newest journal's last intact batch. If the
+/// journal's first batch is damaged, returns that batch's sequence number. Returns `None` if there
+/// is no journal, or if it has no readable batch header.
 pub fn first_missing_sequence(database_dir: &Path) -> io::Result<Option<u64>> {
     let Some(path) = newest_journal(database_dir)? else {
         return Ok(None);
@@ -92,8 +93,8 @@ pub fn intact_prefix_bytes(input: impl Read) -> io::Result<u64> {
     Ok(intact_len)
 }
 
-/// Reads one batch, or returns `None` if it is not intact. Sets `sequence_number` to the batch's sequence
-/// number, if that could be read.
+/// Reads one batch. Returns `None` if it is not intact. Stores the batch's sequence number in
+/// `sequence_number` whenever the batch header is readable.
 fn read_batch(
     reader: &mut CountingReader<impl Read>,
     sequence_number: &mut Option<u64>,

@@ -1,10 +1,10 @@
-//! Verifies those checksums in a fjall database that fjall 3 writes but does not verify. The check
-//! runs before the database is opened.
+//! Verifies checksums that fjall 3 writes but never checks itself. This runs before the database is
+//! opened.
 //!
-//! Each table (SST file) and each table list (the file that names a keyspace's current tables) has
-//! a checksum over its own metadata. If a list is damaged, fjall silently omits tables. If a length
-//! field is damaged, fjall allocates as much memory as the field specifies, which crashes the
-//! process at every start.
+//! A table is an SST file, and a table list is the file that names a keyspace's current tables.
+//! Both have a checksum over their metadata. If a table list is damaged, fjall silently omits
+//! tables. If a length field is damaged, fjall tries to allocate that much memory, which crashes
+//! the process at every start.
 //!
 //! ```text
 //! keyspaces/N/current    list number u64 | list XXH3 u128 | 0 u8
@@ -49,7 +49,7 @@ pub fn check_tables(database_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Lists a directory; empty if it does not exist.
+/// Returns the paths in a directory, or an empty list if the directory does not exist.
 fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -79,7 +79,6 @@ fn check_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
         .ok_or_else(|| corruption_error(&list_path))
 }
 
-/// Returns the table ids in a list.
 fn parse_table_ids(list_bytes: &[u8]) -> Option<BTreeSet<u64>> {
     let trailer = list_bytes.get(list_bytes.len().checked_sub(TRAILER_BYTES as usize)?..)?;
     let toc_offset = trailer

@@ -1,9 +1,11 @@
-//! The frame format: length of the rest (4 bytes), request id (8), kind (1), metadata group (2),
-//! body. Numbers are little-endian.
+//! Frames of the metadata wire protocol. A frame consists of the length of the rest (4 bytes), the
+//! request id (8), the kind (1), the metadata group id (2), and the body. Numbers are
+//! little-endian.
 //!
-//! The body is encoded with postcard; a body that is only being forwarded is copied without
-//! decoding. The parser never panics. It rejects a length above `MESSAGE_BYTES_MAX`
-//! (`RESPONSE_BYTES_MAX` for responses) before allocating memory.
+//! The body is encoded with postcard. A forwarded body is copied without decoding.
+//!
+//! The parser never panics. It checks the length before allocating memory. The limit is
+//! `RESPONSE_BYTES_MAX` for responses, and `MESSAGE_BYTES_MAX` otherwise.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
@@ -15,8 +17,8 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 11;
-/// A sender of an older release may omit a message's trailing fields. `decode_extensible` pads the
-/// body with this many zeros in their place, so this limits their encoded size.
+/// Number of zero bytes that `decode_extensible` appends to a body, to replace trailing fields that
+/// an older release does not send. The omitted fields must fit in this many bytes.
 const EXTENSION_BYTES_MAX: usize = 256;
 /// Initial size of the read buffer, and the minimum free space reserved before each read.
 const READ_BUFFER_BYTES: usize = 32 << 10;
@@ -53,13 +55,13 @@ pub enum FrameKind {
     ClusterCommand = 18,
     /// A read of the cluster configuration group (group 0).
     ClusterQuery = 19,
-    /// A node's heartbeat.
+    /// A storage node's heartbeat.
     Heartbeat = 20,
     /// A long poll for changes to the cluster map or config.
     Watch = 21,
     /// Requests the receiving replica's status.
     Status = 22,
-    /// Requests the receiving replica's identity and what it knows of the cluster.
+    /// Requests the receiving replica's identity and its view of the cluster.
     Identify = 23,
     /// Lists or changes a group's members.
     Members = 24,
@@ -127,7 +129,7 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Appends a frame whose body is `value` in postcard.
+    /// Appends a frame to `out`, with the postcard encoding of `value` as its body.
     pub fn write<T: Serialize>(
         out: &mut Vec<u8>,
         request_id: u64,
@@ -211,8 +213,8 @@ impl Frame {
         }
     }
 
-    /// Like `decode`, but tolerates a sender whose version of the type has more or fewer trailing
-    /// fields. Missing fields decode as zero, empty or `None`, and unknown fields are ignored.
+    /// Like `decode`, but accepts a body from another release, in which the type has more or fewer
+    /// trailing fields. Missing fields decode as zero, empty or `None`. Unknown fields are ignored.
     pub fn decode_extensible<T: DeserializeOwned>(&self) -> Option<T> {
         let decoded_value = postcard::take_from_bytes(&self.body)
             .ok()
@@ -287,8 +289,8 @@ impl FrameReader {
         }
     }
 
-    /// Appends received data to the buffer, and returns the number of bytes appended; 0 only at the
-    /// end of the stream.
+    /// Appends received data to the buffer, and returns the number of bytes appended. Returns 0
+    /// only at the end of the stream.
     async fn receive(&mut self) -> io::Result<usize> {
         let Self {
             read_half,

@@ -1,5 +1,5 @@
-//! The hello message, with which both ends identify themselves. It is exchanged in the handshake
-//! that proves possession of the cluster key.
+//! The hello message, in which each end of a connection identifies itself. The two ends exchange
+//! hellos during the handshake, while they prove that they hold the cluster key.
 
 use serde::{Deserialize, Serialize};
 use tenfour_rdma::EncryptionOffer;
@@ -15,11 +15,11 @@ pub struct Hello {
     pub cluster: ClusterId,
     pub role: Role,
     /// The highest cluster feature level that the sender supports. `to_bytes` appends it after the
-    /// other fields, so that older versions ignore it.
+    /// other fields, so that older releases ignore it.
     #[serde(skip)]
     pub max_feature_level: Level,
     /// Whether the sender supports or prefers encryption on this connection. `to_bytes` appends it
-    /// after the feature level, so that older versions ignore it.
+    /// after the feature level, so that older releases ignore it.
     #[serde(skip)]
     pub encryption: EncryptionOffer,
 }
@@ -75,8 +75,8 @@ impl Hello {
 
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(&(self, self.max_feature_level)).unwrap_or_default();
-        // Omit the encryption offer if it is `PlainText`, to match the encoding of versions without
-        // encryption.
+        // Omit a `PlainText` offer, so that the encoding matches that of releases without
+        // encryption support.
         if self.encryption != EncryptionOffer::PlainText {
             bytes.push(self.encryption.code());
         }
@@ -113,7 +113,7 @@ impl Hello {
 mod tests {
     use super::*;
 
-    /// Decodes a hello as versions without encryption do (such as commit d270f17).
+    /// Decodes a hello as releases without encryption support do (such as commit d270f17).
     fn decode_as_old_release(encoded_hello: &[u8]) -> Option<(Hello, Level)> {
         let (peer_hello, rest) = postcard::take_from_bytes(encoded_hello).ok()?;
         Some((peer_hello, postcard::from_bytes(rest).unwrap_or_default()))

@@ -1,6 +1,6 @@
-//! Negotiates a connection's encryption after the handshake. Each end's hello (handshake message)
-//! states whether it supports or prefers encryption. Both ends reach the same decision from those
-//! two offers.
+//! Negotiates a connection's encryption after the handshake. Each end makes an encryption offer in
+//! its hello (handshake message), which says whether it supports or prefers encryption. Both ends
+//! derive the same decision from the two offers.
 
 use crate::net::{FrameReader, Hello, Outbox};
 use tenfour_rdma::handshake::Session;
@@ -29,7 +29,7 @@ impl EncryptionSetupError {
 }
 
 impl ConnectionKeys {
-    /// Derives keys if the encryption offers in the two hellos result in an encrypted connection.
+    /// Decides from the two hellos whether to encrypt the connection, and derives the keys if so.
     /// Fails if one end requires encryption and the other does not support it.
     pub async fn negotiate(
         session: Session,

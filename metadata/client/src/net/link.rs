@@ -1,10 +1,11 @@
-//! The client side of a pipelined connection to one replica, opened on demand and reopened after it
-//! breaks.
+//! The client side of a pipelined connection to one metadata replica. A [`Link`] opens the
+//! connection on demand, and reopens it after it breaks.
 //!
 //! Many requests can be in flight. Responses arrive in any order and are matched by id. Each caller
-//! enforces its own timeout, and abandons its request when the timeout expires. If several requests
-//! are abandoned while nothing is received, the connection is closed, so that a peer that died
-//! without closing its socket does not block later requests.
+//! enforces its own timeout, and abandons its request when the timeout expires.
+//!
+//! If several requests are abandoned while nothing is received, the connection is closed. Otherwise
+//! a peer that died without closing its socket would block later requests.
 
 use crate::net::{ConnectionKeys, Frame, FrameKind, FrameReader, Hello, Outbox, Role};
 use parking_lot::Mutex;
@@ -27,8 +28,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Upper bound of the exponential backoff after a [`LinkError::WrongPeer`]. Only an operator can
 /// fix that error, so frequent retries are pointless.
 const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The connection is closed after this many consecutive abandoned requests, if nothing was received
-/// for [`SILENCE_TIMEOUT`].
+/// The connection is closed once this many requests in a row have been abandoned and nothing has
+/// been received for [`SILENCE_TIMEOUT`].
 const ABANDONED_REQUESTS_MAX: u64 = 4;
 /// Minimum time without any received frame before a connection with abandoned requests is closed.
 /// See [`ABANDONED_REQUESTS_MAX`].
@@ -101,7 +102,7 @@ pub enum ExpectedPeer {
     Replica { id: u64, incarnation: u128 },
 }
 
-/// A handle to one replica address, which connects on demand and reconnects after a failure.
+/// A client for one replica address. It connects on demand, and reconnects after a failure.
 pub struct Link {
     address: HostPort,
     identity: Identity,
@@ -132,8 +133,8 @@ impl ConnectFailures {
         backoff.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
-    /// Records a failure. A wrong-peer error is logged only if it repeats. The first occurrence is
-    /// not logged, because the caller may report the error itself and give up.
+    /// Records a failed connection attempt. A wrong-peer error is logged only if it repeats,
+    /// because the caller may report the first one itself and give up.
     fn record_failure(&mut self, error: LinkError, now: Instant) {
         self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
             self.wrong_peer_count + 1
@@ -201,8 +202,8 @@ impl Link {
         }
     }
 
-    /// Opens a connection that is not shared, so that other callers' abandoned requests cannot
-    /// cause it to close. It closes when the caller drops it.
+    /// Opens a connection for this caller alone, so that it is not closed when other callers
+    /// abandon their requests. The connection closes when it is dropped.
     pub async fn open_dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect())
             .await
@@ -514,7 +515,8 @@ mod tests {
             ));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // Attempts are made no earlier than at 0, 100, 300, 700 and 1,500 ms.
+        // With exponential backoff, the earliest possible attempts are at 0, 100, 300, 700 and
+        // 1,500 ms.
         assert!(
             (1..=5).contains(&attempt_count.load(Ordering::Relaxed)),
             "{attempt_count:?}"

@@ -1,14 +1,18 @@
-//! The metadata service's TCP transport: framed, multiplexed, and authenticated by the cluster key
-//! before the first request.
+//! The metadata service's TCP transport. Connections are framed and multiplexed, and are
+//! authenticated with the cluster key before the first request.
 //!
-//! The transport is independent of Raft and of the state machines: a frame has a kind, a group and
-//! a body. One listener serves both clients and other replicas, and a process keeps one connection
-//! to each replica, shared by all groups.
+//! The transport knows nothing of Raft or the state machines. A frame has only a kind, a Raft group
+//! id and a body. One listener serves both clients and other replicas. A process keeps one
+//! connection to each replica, which all Raft groups share.
 //!
-//! Both ends prove possession of the cluster key and send their cluster id, so that another
-//! cluster's process is rejected. A replica also sends its incarnation (an id that changes when its
-//! database is recreated), so that a replica that lost its data is not mistaken for the member that
-//! it used to be. Traffic is encrypted if both ends agree.
+//! In the handshake, both ends prove that they hold the cluster key. They also send their cluster
+//! id, so that a process of another cluster is rejected.
+//!
+//! A replica also sends its incarnation, an id that changes when its database is recreated. Peers
+//! use it to detect a replica that has lost its data, so that it is not mistaken for the old
+//! member.
+//!
+//! Traffic is encrypted if both ends agree.
 
 pub mod frame;
 mod hello;

@@ -1,9 +1,12 @@
 //! The sending side of a connection, which batches frames from many producers into few system
 //! calls.
 //!
-//! Frames are encoded directly into one buffer under a short lock. A producer then has two options.
-//! `schedule_flush` leaves the write to the connection's task, which first lets other producers add
-//! frames. `try_flush` writes immediately, without blocking. Encryption happens outside the lock.
+//! Producers encode their frames directly into one buffer, under a briefly held lock. Encryption
+//! happens outside the lock. A producer then flushes in one of two ways:
+//!
+//! - `schedule_flush` wakes the writer task, which lets other producers add frames before it
+//!   writes.
+//! - `try_flush` writes immediately, without blocking.
 //!
 //! Invariant: bytes are sent in the order in which they were queued, by one writer at a time.
 
@@ -61,12 +64,12 @@ impl Outbox {
         self.state.lock().is_closed
     }
 
-    /// Wakes the connection's task, which then sends all queued data.
+    /// Wakes the writer task, which then sends all queued data.
     pub fn schedule_flush(&self) {
         self.writer_wakeup.notify_one();
     }
 
-    /// Sends as much as the socket accepts without blocking. The connection's task sends the rest.
+    /// Sends as much as the socket accepts without blocking. The writer task sends the rest.
     pub fn try_flush(&self) {
         let Some(bytes) = self.take_bytes_to_write() else {
             return;

@@ -1,13 +1,15 @@
-//! Requests to replicas other than state machine commands and queries: group membership, and
-//! exports for backups.
+//! Requests for Raft group membership and for backup exports. Unlike most requests, these are not
+//! state machine commands or queries.
+//!
+//! Group 0 holds the cluster configuration; the other metadata groups hold objects.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tenfour_types::{HostPort, Level};
 
-/// From this cluster feature level on, a snapshot transfer can be resumed: the receiving replica
-/// reports how much it already has.
+/// The cluster feature level from which an interrupted snapshot transfer can be resumed. The
+/// receiving replica reports how much it already has.
 pub const RESUMABLE_SNAPSHOTS_LEVEL: Level = Level(3);
 /// From this cluster feature level on, replicas combine the heartbeats of all groups in one
 /// message.
@@ -24,8 +26,8 @@ pub enum MembersRequest {
     AddLearner { id: u64, address: SocketAddr },
     /// Makes exactly these replicas the voters. All others leave the group.
     SetVoters(BTreeSet<u64>),
-    /// Lets a replica that lost its database rejoin under the new id `id`, replacing the old member
-    /// at the same address.
+    /// Lets a replica that lost its database rejoin under a new `id`. It replaces the old member
+    /// that has the same address.
     Rejoin { id: u64 },
     /// Lists the members and their addresses. Any replica may respond, so the list may be stale.
     List,
@@ -39,9 +41,9 @@ pub enum MembersRequest {
     /// Like `List`, but also returns the log id of the membership entry, so that the client can
     /// tell which of two lists is newer. Requires feature level 3.
     ListVersioned,
-    /// Like `ChangeVoters`, but only if the membership has not changed since the Raft log index
-    /// `membership_index`, so that a delayed or duplicate request has no effect. Requires feature
-    /// level 3.
+    /// Like `ChangeVoters`, but applied only if the current membership is still the one at Raft log
+    /// index `membership_index`. A delayed or duplicate request therefore has no effect. Requires
+    /// feature level 3.
     ChangeVotersIfUnchanged {
         membership_index: u64,
         added_voter: Option<u64>,
@@ -58,8 +60,8 @@ pub struct VersionedMembers {
     pub members: Vec<(u64, String)>,
 }
 
-/// The response to `Kind::ConfirmMembers`. It is sent in an `Option`, which is `None` while a
-/// membership change is in progress.
+/// A group's membership, as confirmed by a majority. The response to `Kind::ConfirmMembers` is an
+/// `Option` of this, which is `None` while a membership change is in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
     /// Index of the membership's log entry.
@@ -86,8 +88,8 @@ pub enum ExportRequest {
     /// Like `Begin`, but followers can serve it too. Not supported for group 0. Requires feature
     /// level 3.
     BeginWithOptions(ExportOptions),
-    /// Discards the change log (the keys that each Raft entry changed, kept for incremental
-    /// backups) up to this log index. Requires feature level 3.
+    /// Discards the change log up to this Raft log index. The change log records which keys each
+    /// Raft entry changed, for incremental backups. Requires feature level 3.
     TrimChangeLog(u64),
 }
 
@@ -109,8 +111,9 @@ pub struct ExportStarted {
     pub export_id: u64,
     /// The last log index applied to the exported state.
     pub applied_index: u64,
-    /// Sequence number of the last fence in the exported state. A fence is a change that group 0
-    /// forwards to every other group. For group 0 itself, this is the last fence that it issued.
+    /// Sequence number of the last fence in the exported state. A fence is a configuration change
+    /// that group 0 forwards to every other group. In an export of group 0, this is the last fence
+    /// issued.
     pub last_fence_number: u64,
 }
 

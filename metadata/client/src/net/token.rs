@@ -1,17 +1,19 @@
 //! Join tokens, which authenticate a machine that does not have the cluster key yet.
 //!
-//! A token is derived from the cluster key and the token id, so replicas can recompute the token
-//! and need not store it. The machine sends the id in its hello (the first handshake message), and
-//! both ends prove possession of the token with the same handshake that members use for the cluster
-//! key. The replica then checks that the token is still valid.
+//! A token's secret is derived from the cluster key and the token id. Metadata replicas can
+//! therefore recompute it, and need not store it.
+//!
+//! The machine sends the id in its hello (the first handshake message). Both ends then prove that
+//! they hold the secret, with the same handshake that cluster members use for the cluster key.
+//! Finally, the replica checks that the token is still valid.
 
 use std::fmt;
 use std::str::FromStr;
 use tenfour_rdma::ClusterKey;
 use thiserror::Error;
 
-/// Prefix of a joining machine's hello. It cannot be confused with a member's hello, which starts
-/// with the protocol version, a small number.
+/// Prefix of a joining machine's hello. A cluster member's hello never has this prefix, because it
+/// starts with the protocol version, which is a small number.
 const JOIN_HELLO_PREFIX: &[u8; 8] = b"join v1\n";
 const TOKEN_KDF_CONTEXT: &str = "tenfour token to join v1";
 const HANDSHAKE_KEY_KDF_CONTEXT: &str = "tenfour key of a token to join v1";
@@ -59,7 +61,7 @@ impl JoinToken {
         format!("{:016x}{:032x}", self.id, self.secret)
     }
 
-    /// Returns the key with which both ends authenticate in the handshake.
+    /// Returns the key that takes the place of the cluster key in the handshake.
     pub fn key(&self) -> ClusterKey {
         ClusterKey::from_bytes(blake3::derive_key(
             HANDSHAKE_KEY_KDF_CONTEXT,

@@ -1,17 +1,15 @@
-//! Sends log entries so that replication makes progress even over slow links.
+//! Sends Raft log entries so that replication makes progress even over a slow network.
 //!
-//! openraft times out every `AppendEntries` after one heartbeat interval, regardless of its size,
-//! and then resends it. On a slow link the duplicates queue up behind each other, and none is ever
-//! acknowledged in time. This module avoids that in three ways.
+//! openraft times out every AppendEntries request after one heartbeat interval, regardless of its
+//! size, and then resends it. On a slow network the duplicates queue up behind each other, and none
+//! is ever acknowledged in time. This module avoids that in three ways:
 //!
-//! First, a request keeps running after openraft's timeout. openraft's retry then waits for that
-//! request's response instead of sending a duplicate.
-//!
-//! Second, a request is limited to the size that the link has recently delivered within that
-//! timeout ([`AppendSizeLimit`]).
-//!
-//! Third, large requests use a separate connection, so that heartbeats, votes and reads do not
-//! queue behind them.
+//! 1. A request keeps running after openraft's timeout. openraft's retry then waits for that
+//!    request's response instead of sending a duplicate.
+//! 2. A request is limited to the size that recently reached the peer within openraft's timeout
+//!    ([`AppendSizeLimit`]).
+//! 3. Large requests use a separate bulk connection. Heartbeats, votes and reads stay on the
+//!    control connection, and so do not queue behind them.
 
 use super::{CallError, Client, PeerConnections, TimeoutLogger, decode_response, postcard_encoder};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
@@ -39,9 +37,9 @@ pub(super) fn transfer_timeout(message_bytes: usize) -> Duration {
     (BASE_TIMEOUT + Duration::from_secs_f64(message_bytes as f64 / BYTES_PER_SECOND_MIN)).scaled()
 }
 
-/// Maximum bytes of entries per request to one peer, shared by all groups. It adapts to request
-/// latency. That latency includes the wait behind other groups' requests, so the limit also shrinks
-/// when many groups have a backlog at the same time.
+/// Maximum bytes of entries in one request to a peer. All Raft groups share the limit, and it
+/// adapts to request latency. That latency includes the wait behind other groups' requests, so the
+/// limit also shrinks when many groups have a backlog at the same time.
 pub(super) struct AppendSizeLimit(AtomicUsize);
 
 impl Default for AppendSizeLimit {
@@ -180,7 +178,8 @@ async fn send_append(
 }
 
 /// Sends heartbeats while entries are in flight, because openraft sends none during that time.
-/// Returns when the connection closes, which it does after several heartbeats get no response.
+/// Returns when the connection closes. The connection closes itself after several heartbeats get no
+/// response.
 async fn send_heartbeats_until_closed(
     control_connection: &Connection,
     group_id: u16,
@@ -206,8 +205,10 @@ async fn send_heartbeats_until_closed(
 }
 
 impl Client {
-    /// Sends as many of the entries in `request` as the size limit allows; `request` must have at least
-    /// one. If a request with the first of these entries is already in flight, waits for its
+    /// Sends as many of the entries in `request` as the size limit allows. `request` must have at
+    /// least one entry.
+    ///
+    /// If an earlier request for a prefix of these entries is still in flight, waits for its
     /// response instead. openraft drops this future after `timeout`.
     pub(super) async fn send_entries(
         &mut self,

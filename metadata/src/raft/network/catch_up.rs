@@ -1,21 +1,22 @@
 //! Brings a lagging replica up to date when the entries that it needs have been purged from the
 //! Raft log.
 //!
-//! openraft treats this as a snapshot transfer, after which it assumes that the replica's log
-//! matches up to the snapshot's last entry. Three methods are tried in order:
+//! openraft calls this a snapshot transfer. Afterwards it assumes that the replica's log matches up
+//! to the snapshot's last entry. This module tries three methods in order:
 //!
-//! 1. Send the missing entries from the log archive, which keeps purged entries, if it reaches back
-//!    far enough. The replica gets the same messages as any follower.
-//! 2. Resume an interrupted copy of the tables, then send the later entries from the archive.
-//! 3. Send a new copy of the tables.
+//! 1. Send the missing entries as ordinary appends. They come from the log archive, which keeps
+//!    purged entries, if it reaches back far enough.
+//! 2. Resume an interrupted table copy, then send the later entries from the archive. A table copy
+//!    is the transfer of all rows of the state machine's tables.
+//! 3. Start a new table copy.
 //!
-//! The log position that the replica reports is always verified. After either of the first two
-//! methods, the replica must pass Raft's consistency check for the snapshot's last entry. That is
-//! sufficient, because two logs that share an entry are identical up to that entry.
+//! The log position that the replica reports is not trusted. After method 1 or 2, the replica must
+//! pass Raft's consistency check for the snapshot's last entry. That is sufficient, because two
+//! logs that share an entry are identical up to that entry.
 //!
-//! After each message, the sender pauses for as long as the message took, up to `PAUSE_MAX`. The
+//! After each message, the sender pauses for as long as the message took, up to `PAUSE_MAX`. A
 //! transfer therefore normally uses at most half the capacity of the network, the disks and the
-//! other replica.
+//! receiving replica.
 
 use super::append::transfer_timeout;
 use super::transfers::OutgoingTableCopy;
@@ -44,11 +45,10 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum throttling pause after a message.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Target size of the entries in one message. The last entry may exceed it.
+/// Target size of the entries in one message. The message's last entry may take it over this size.
 const MESSAGE_TARGET_BYTES: usize = 2 << 20;
 /// Each time it has sent this many messages, the sender waits until the replica has applied their
-/// entries. The wait bounds the replica's memory use, since openraft keeps unapplied entries in
-/// memory.
+/// entries. This bounds the replica's memory use, since openraft keeps unapplied entries in memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
 /// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,8 +70,10 @@ enum TransferError {
 
 impl Client {
     /// Brings the peer up to the snapshot's last entry. Returns the vote (term and replica id) of
-    /// the leader that the peer follows. If the transfer fails or is cancelled, `unfinished_copy`
-    /// holds the state of the table copy that was in progress, so that it can be resumed.
+    /// the leader that the peer follows.
+    ///
+    /// If the transfer fails or is cancelled during a table copy, that copy is left in
+    /// `unfinished_copy` so that it can be resumed.
     pub(super) async fn catch_up_peer(
         &self,
         vote: Vote,
@@ -105,8 +107,8 @@ impl Client {
         // Connect first, so that no transfer permit is held for an unreachable peer.
         link.get_or_connect().await.map_err(CallError::from)?;
         let _permit = self.acquire_transfer_permit(link, vote).await?;
-        // Use a dedicated connection. A replica that is installing a snapshot ignores that group's
-        // heartbeats, and their timeouts repeatedly close the shared connection.
+        // Use a dedicated connection. While a replica installs a snapshot, it ignores that group's
+        // heartbeats. Their timeouts would repeatedly close the shared connection.
         let connection = &*link
             .open_dedicated_connection()
             .await
@@ -129,8 +131,8 @@ impl Client {
             let snapshot_index = table_copy.meta.last_log_id.map_or(0, |id| id.index);
             self.send_tables(connection, table_copy).await?;
             *unfinished_copy = None;
-            // The peer's status may not show the installed snapshot yet. Wait until it does, or
-            // `try_send_missing_entries` could fail and trigger another full copy.
+            // The peer's status may not show the installed snapshot yet. Wait until it does.
+            // Otherwise `try_send_missing_entries` could fail and trigger another table copy.
             self.wait_until_applied(connection, vote, snapshot_index)
                 .await?;
             if self
@@ -148,9 +150,9 @@ impl Client {
         Ok(())
     }
 
-    /// Waits for a permit, which limits the number of concurrent transfers. Sends heartbeats
-    /// meanwhile, because openraft sends none during a transfer and the peer would otherwise start
-    /// an election.
+    /// Waits for a permit, which limits the number of concurrent transfers. Sends heartbeats while
+    /// waiting, so that the peer does not start an election. openraft itself sends none during a
+    /// transfer.
     async fn acquire_transfer_permit(
         &self,
         link: &Link,

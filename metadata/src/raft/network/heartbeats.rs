@@ -1,40 +1,39 @@
-//! Combined heartbeats: this process sends each peer one heartbeat message, which covers all the
-//! groups that this process leads and the peer belongs to.
+//! Combined heartbeats: this process sends each peer one heartbeat message for many Raft groups.
+//! The message covers every group that this process leads and that the peer belongs to.
 //!
-//! openraft sends an empty `AppendEntries` per group and follower several times a second. That
-//! costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the
-//! leader's process sends each peer the vote (term and leader id) and last applied index of its
-//! groups. The peer replies with the groups that need a real `AppendEntries`.
+//! openraft's own heartbeat is an empty AppendEntries, sent per group and follower several times a
+//! second. That costs an idle group about 2 ms of CPU per second across its three replicas. A
+//! combined heartbeat carries only each group's vote (term and leader id) and last applied index.
+//! The peer replies with the groups that need a real AppendEntries.
 //!
 //! A group is *quiet* if its leader has applied all entries and its membership is not changing.
-//! openraft's heartbeats and timer ticks are off while a group is quiet. Each purpose of an empty
-//! `AppendEntries` is served as follows:
+//! openraft's heartbeats and timer ticks are off while a group is quiet. The list below gives each
+//! job of openraft's heartbeats, and how it is done without them.
 //!
 //! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others.
 //!   [`GroupLiveness`] records when the leader was last heard. The `election` module measures
-//!   openraft's timeouts from that time, and [`GroupLiveness::deny_vote_during_leader_lease`]
-//!   rejects candidates as openraft would. Reads never rely on the lease: they are confirmed by
-//!   their own round of messages ([`read_index`]), sent after the read arrived.
+//!   openraft's timeouts from that time. [`GroupLiveness::deny_vote_during_leader_lease`] rejects
+//!   candidates as openraft would. Reads never rely on the lease, but confirm leadership with their
+//!   own round of messages ([`read_index`]).
 //! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat
-//!   only if its persisted vote matches. Otherwise the leader sends a real `AppendEntries`, and
+//!   only if its persisted vote matches. Otherwise the leader sends a real AppendEntries, and
 //!   openraft resolves the difference.
 //! - *Propagating the commit index* after a lost message. A follower that has applied fewer entries
-//!   than its leader requests a real `AppendEntries`.
-//! - *Resending entries that a follower did not receive.* If a majority may lack some entries, the
-//!   leader has not applied them. The group is then not quiet, so openraft's heartbeats run.
+//!   than its leader requests a real AppendEntries.
+//! - *Resending entries that a follower did not receive.* The leader does not apply entries until a
+//!   majority has them. Until then the group is not quiet, so openraft's heartbeats run.
 //! - *Detecting a follower that lost log entries.* A follower whose directory was rolled back
 //!   either has applied fewer entries than its leader, or has just restarted. In both cases it
-//!   requests a real `AppendEntries`.
-//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] timestamps each
-//!   acknowledgement with the send time of its heartbeat. A follower may acknowledge while a newer
-//!   vote is still being persisted. That is harmless, because it is equivalent to responding just
-//!   before the vote.
+//!   requests a real AppendEntries.
+//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] dates each acknowledgement at
+//!   the send time of its heartbeat. A follower may acknowledge while it is still persisting a
+//!   newer vote. That is harmless, because it is equivalent to responding just before voting.
 //! - *Showing that the leader's openraft core task is alive.* The core waits for each log flush, so
-//!   a leader with a hung disk goes silent and is replaced. Combined heartbeats must not hide that.
-//!   They omit a group if its core has stalled for longer than a heartbeat interval, or if one of
-//!   its tasks has failed.
+//!   a leader with a hung disk goes silent and is replaced. To preserve this, a combined heartbeat
+//!   omits a group whose core has stalled for longer than a heartbeat interval. It also omits a
+//!   group with a failed task.
 //! - *Keeping a removed leader running* until the other members know of its removal. openraft does
-//!   that on timer ticks, which stay on because a group is not quiet during a membership change.
+//!   that on timer ticks. They stay on, because a group is not quiet during a membership change.
 //!
 //! Peers below feature level 3 do not support combined heartbeats. A group with such a member uses
 //! openraft's heartbeats for all members.
@@ -78,9 +77,9 @@ enum FollowerStatus {
     NotFollowing,
 }
 
-/// The response to a combined heartbeat: the groups for which the responder needs a real
-/// `AppendEntries`. Each flag is `true` if the responder follows the sender but is behind, and
-/// `false` if it does not follow the sender.
+/// The response to a combined heartbeat: the ids of the groups for which the responder needs a real
+/// AppendEntries. Each id comes with a flag, which is `true` if the responder follows the sender
+/// but is behind, and `false` if it does not follow the sender.
 pub(crate) type GroupsNeedingAppend = Vec<(u16, bool)>;
 
 /// Peers' replica ids, each with the link to that peer.
@@ -97,8 +96,7 @@ pub(crate) struct GroupLiveness {
     /// The index of the last entry that was applied.
     applied_index: watch::Receiver<u64>,
     heartbeat_interval: Duration,
-    /// How long after each heartbeat a follower refuses to campaign or to vote for another
-    /// candidate.
+    /// How long after each heartbeat a follower neither campaigns nor votes for another candidate.
     lease_duration: Duration,
     /// Delay between the expiry of the lease and an election. It is random, so that the replicas do
     /// not all campaign at once.
@@ -107,7 +105,7 @@ pub(crate) struct GroupLiveness {
     last_heartbeat_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
     follower_acks: Mutex<Option<FollowerAcks>>,
-    /// The replicas that confirmed this leader in the last `ReadIndex` round.
+    /// The replicas that confirmed this replica's leadership for the last linearizable read.
     last_read_index_quorum: Mutex<BTreeSet<u64>>,
 }
 
@@ -216,8 +214,8 @@ impl GroupLiveness {
         ))
     }
 
-    /// Whether `leader_vote` belongs to an elected leader (openraft calls such a vote committed),
-    /// and equals this replica's persisted vote.
+    /// Whether `leader_vote` equals this replica's persisted vote and belongs to an elected leader.
+    /// openraft calls the vote of an elected leader committed.
     pub(crate) fn follows_leader(&self, leader_vote: Vote) -> bool {
         leader_vote.committed && *self.network.persisted_vote.lock() == Some(leader_vote)
     }
@@ -238,8 +236,8 @@ impl GroupLiveness {
         }
     }
 
-    /// Returns the reason if the group has failed in this process: openraft's core task has
-    /// stopped, or another of the group's tasks has failed.
+    /// Returns why the group has failed in this process, if it has. It fails when openraft's core
+    /// task stops, or when another of its tasks fails.
     pub(crate) fn failure_reason(&self) -> Option<String> {
         let task_failure = self
             .network
@@ -266,8 +264,10 @@ impl GroupLiveness {
     }
 
     /// Returns the heartbeat and its recipients, if this replica is the leader and all connected
-    /// members support combined heartbeats. As a side effect, turns openraft's own heartbeats and
-    /// timer ticks off while the group is quiet, and on otherwise.
+    /// members support combined heartbeats.
+    ///
+    /// Also turns openraft's own heartbeats and timer ticks off if the group is quiet, and on
+    /// otherwise.
     fn prepare_heartbeat_and_timers(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
         if self.failure_reason().is_some() {
             // openraft's core may still be running although a task has failed. Disable its ticks,
@@ -400,8 +400,8 @@ impl PeerLinks {
         self.liveness_registry.0.lock().get(&group_id)?.upgrade()
     }
 
-    /// Collects the heartbeats by peer id and address. The address is part of the key because
-    /// metadata groups may temporarily disagree on a member's address.
+    /// Prepares every group's heartbeat, and collects them by peer id and address. The address is
+    /// part of the key because groups may temporarily disagree on a member's address.
     fn heartbeats_by_peer(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
         let groups: Vec<Arc<GroupLiveness>> = self
             .liveness_registry

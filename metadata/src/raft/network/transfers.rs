@@ -1,6 +1,6 @@
-//! Tracks the table copies (snapshot transfers) that this process sends to other replicas, across
-//! all groups. Limits their concurrency, and keeps the state of interrupted ones so that they can
-//! be resumed.
+//! Tracks the transfers that this process sends to lagging replicas, across all Raft groups, and
+//! limits their concurrency. Also keeps interrupted table copies, so that they can be resumed. A
+//! table copy is a snapshot transfer: it sends all rows of a group's tables.
 
 use crate::raft::RESUME_TIMEOUT;
 use crate::raft_types::{SnapshotMeta, SnapshotStream, Vote};
@@ -14,8 +14,8 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent catch-up transfers.
 const CONCURRENT_TRANSFERS_MAX: usize = 4;
-/// Maximum number of interrupted copies kept. Each holds a point-in-time view of the tables, and a
-/// thread that is blocked until the next chunk is consumed.
+/// Maximum number of interrupted table copies kept. Each one pins a point-in-time view of the
+/// tables, and a thread that is blocked until its next chunk is consumed.
 const INTERRUPTED_COPIES_MAX: usize = 8;
 
 /// An outgoing copy of a group's tables.
@@ -98,8 +98,8 @@ impl OutgoingTransfers {
         });
     }
 
-    /// Removes the peer's interrupted copy, and returns it if it was started in the same leadership
-    /// term (under the same `vote`).
+    /// Removes the peer's interrupted copy. Returns it only if it was started under the same
+    /// `vote`, that is, by the same leader in the same term.
     pub(super) fn take_interrupted(
         &self,
         group_id: u16,

@@ -1,5 +1,5 @@
-//! Prevents a replica whose directory was rolled back (for example, restored from a volume
-//! snapshot) from electing a leader that lacks committed entries.
+//! Prevents a rolled-back replica from helping to elect a leader that lacks committed entries. A
+//! replica is rolled back if, for example, its directory is restored from a volume snapshot.
 //!
 //! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters
 //! never losing entries. A replica cannot detect its own rollback. Every replica therefore applies
@@ -7,12 +7,12 @@
 //!
 //! - Once the replica has heard from a leader, the candidate's log must reach that leader's commit
 //!   position. A candidate with a shorter log could not win a correct election anyway.
-//! - Until then, the replica polls the other voters, and the candidate's log must be as recent as
-//!   that of every voter that responds. The voter with the most recent log may be unable to win, so
-//!   this rule applies only for a limited time after startup.
+//! - Until then, the replica polls the other voters. The candidate's log must be at least as recent
+//!   as that of every voter that responds. This rule applies only for a limited time after startup,
+//!   because the voter with the most recent log may be unable to win.
 //!
-//! Neither rule helps if the only replicas that still have the entries are down when the
-//! rolled-back replica starts.
+//! Neither rule helps if all replicas that still have the entries are down when the rolled-back
+//! replica starts.
 
 use super::{GroupNetwork, decode_response, postcard_encoder};
 use crate::raft::timing::RaftTiming;
@@ -37,7 +37,7 @@ pub(in crate::raft) struct VoteGuard(Mutex<KnownLogPositions>);
 struct KnownLogPositions {
     /// The highest commit position that a leader has sent since startup.
     committed_log_id: Option<LogId>,
-    /// The highest last log id found by polling the other voters (`poll_peer_logs`).
+    /// The newest last log id that any other voter has reported to `poll_peer_logs`.
     newest_peer_log_id: Option<LogId>,
     has_polled_peers: bool,
 }
@@ -48,9 +48,9 @@ impl VoteGuard {
         positions.committed_log_id = positions.committed_log_id.max(committed_log_id);
     }
 
-    /// Returns a rejection if the candidate's log is known to be out of date. Rejects every
-    /// candidate until this replica has polled the other voters or heard from a leader. `None`
-    /// leaves the decision to openraft. `vote` is this replica's current vote.
+    /// Returns a rejection if the candidate's log is known to be out of date. Returns `None` to
+    /// leave the decision to openraft. Every candidate is rejected until this replica has polled
+    /// the other voters or heard from a leader.
     pub(in crate::raft) fn reject_if_outdated(
         &self,
         request: &VoteRequest<u64>,

@@ -1,9 +1,8 @@
-//! One-time backfill of each metadata group's derived data, which is missing from tables written by
-//! older releases.
+//! One-time backfill of the derived data that older releases did not write to a metadata group's
+//! tables. This data is the stripe table's secondary index and the bucket usage counters.
 //!
-//! The derived data are the stripe table's secondary index and the bucket usage counters. The
-//! group's leader commits one command per batch of rows until all rows are processed. Progress is
-//! stored in the group's tables, so a new leader resumes where the old one stopped. In a new
+//! The group's leader commits one command per batch of rows until all rows are processed. Progress
+//! is stored in the group's tables, so a new leader resumes where the old one stopped. In a new
 //! cluster the tables are empty, and a backfill takes only a few commands.
 
 use crate::raft::RaftGroup;
@@ -19,7 +18,8 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Rows per backfill command. Kept small, because client commands wait while a replica applies one.
+/// Rows per backfill command. Kept small, because client commands wait while a backfill command is
+/// being applied.
 const BATCH_ROWS: u32 = 512;
 
 #[derive(Clone, Copy)]

@@ -1,15 +1,15 @@
 //! The balancer, run by the leader of the cluster configuration group (group 0). It moves slots to
-//! their desired disks, a few at a time. A slot is one shard position of a placement group: it
+//! their desired disks, a few at a time. A slot is one shard position of a placement group. It
 //! holds one shard of every stripe in that placement group.
 //!
-//! `tenfour_placement::next_moves` chooses the moves. The balancer has no persistent state: a new
-//! leader continues from the cluster map. Each step (one `MoveSlots` command) carries the map epoch
-//! that it was planned for. This keeps a slot from being moved twice, by two leaders or after a
-//! concurrent map change.
+//! The balancer works in steps. Each step is one `MoveSlots` command, whose moves are chosen by
+//! `tenfour_placement::next_moves`. The command carries the map epoch that it was planned for. This
+//! keeps a slot from being moved twice, by two leaders or after a concurrent map change. The
+//! balancer has no persistent state, so a new leader continues from the cluster map.
 //!
 //! Before each step, the balancer waits until all metadata groups have committed the last map
 //! change. The number of concurrent moves is limited. While more than half of that limit is in use,
-//! the balancer starts only moves to disks that have few incoming moves.
+//! a new move is started only if its destination disk has few incoming moves.
 
 use crate::server::ReplicaCore;
 use crate::server::repair_rate::RepairRate;
@@ -54,7 +54,8 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
             continue;
         };
         let plan_inputs = Some((view.map.epoch, view.rebalance_rate));
-        // At feature level 1, a replica may not support `MoveSlots`, and its map would diverge.
+        // At feature level 1, some replica may not support `MoveSlots`. That replica's cluster map
+        // would diverge.
         let is_feature_level_too_low = view.overview.feature_level == Level::FIRST;
         if last_idle_plan_inputs == plan_inputs
             || is_feature_level_too_low

@@ -2,28 +2,32 @@
 //! storage nodes as up, down or out, based on their heartbeats. It also takes poisoned (failed)
 //! disks out of service, and ends the leases of gateways that send no heartbeats.
 //!
-//! Heartbeats are kept in memory; only state changes are written to the Raft log. A new leader has
-//! received no heartbeats, so all timeouts restart at its election. A node's down timeout is
-//! doubled until its first heartbeat arrives, because the node must first discover the new leader.
-//! Node states are only placement hints: safety never depends on them.
+//! A node that sends no heartbeats is called silent, and passes through three states:
 //!
-//! A silent node (one that sends no heartbeats) becomes *suspect* (for display only), then *down*
-//! (it gets no requests, but keeps its shards), then *out* (its shards are rebuilt elsewhere). Only
-//! an operator can bring back a node that is out.
+//! 1. *Suspect*: this is only shown in status reports.
+//! 2. *Down*: the node gets no requests, but keeps its shards.
+//! 3. *Out*: its shards are rebuilt elsewhere. Only an operator can bring it back.
+//!
+//! Node states are only placement hints. Safety never depends on them.
+//!
+//! Heartbeats are kept in memory, and only state changes are written to the Raft log. A new leader
+//! has received no heartbeats, so all timeouts restart at its election. A node's down timeout is
+//! doubled until its first heartbeat arrives, because the node must first discover the new leader.
 //!
 //! A node is marked out only if every placement group still has ten shards in service without it.
 //! Decoding a 10+4 stripe takes ten shards. With fewer, nothing can be rebuilt, and assigning the
 //! node's shards to other disks would only make the existing ones harder to find.
 //!
 //! Opening large disks at startup can take a long time. Meanwhile, the node sends heartbeats but is
-//! not serving, so it is marked down. It is never marked out while its heartbeats continue, because
-//! the node itself detects a hung disk and reports it as poisoned. Nodes of older releases report
-//! no per-disk status. Such a node is marked out if it is still opening its disks after six times
-//! the normal out timeout.
+//! not serving, so it is marked down. It is not marked out while its heartbeats continue, because
+//! the node itself detects a hung disk and reports it as poisoned. The exception is a node of an
+//! older release, which reports no per-disk status. It is marked out if it is still opening its
+//! disks after six times the normal out timeout.
 //!
-//! A gateway's lease delays garbage collection of everything deleted since the gateway's last
-//! heartbeat, so a silent gateway's lease must be ended. This is safe even if the gateway was only
-//! suspended: later commits under that lease are rejected, and the gateway acquires a new lease.
+//! Each gateway holds a lease. The lease delays garbage collection of everything deleted since the
+//! gateway's last heartbeat, so a silent gateway's lease must be ended. This is safe even if the
+//! gateway was only suspended. Its later commits under that lease are rejected, and it then
+//! acquires a new lease.
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::LastHeartbeat;
@@ -235,16 +239,16 @@ fn plan_lease_expiries(
         .collect()
 }
 
-/// Returns whether every placement group has at least ten shards in service. Shards on down nodes
-/// or on disks that are reported unhealthy do not count. If so, every stripe lacks at most four
-/// shards, and its four parity shards suffice to rebuild them.
+/// Returns whether every placement group has at least ten shards in service, which is enough to
+/// rebuild the other four. Shards on down nodes or on unhealthy disks do not count.
 ///
 /// All 14 shard positions (slots) of a placement group are checked. New stripes may use fewer, but
 /// older stripes may use them all.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_disks(map, heartbeats);
-    // A slot that is being moved counts only if all its disks are serving: shards written since the
-    // move started are only on the new disk, and older shards may be on any of the source disks.
+    // A slot that is being moved counts only if its new disk and all its source disks are serving.
+    // Shards written since the move started are only on the new disk. Older shards may be on any of
+    // the source disks.
     let is_slot_available = |slot: &&Slot| {
         iter::once(&slot.disk)
             .chain(&slot.sources)
@@ -262,8 +266,8 @@ fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHear
         .all(|placement_group| available_shard_count(placement_group) >= DATA_SHARDS)
 }
 
-/// Returns the disks that can serve reads. Building this set once is cheaper than evaluating a disk
-/// for each placement group slot, since there are a hundred times as many slots as disks.
+/// Returns the disks that can serve reads. Building this set once is cheaper than checking the disk
+/// of every slot, since there are a hundred times as many slots as disks.
 ///
 /// A node that has not sent this leader a heartbeat yet is assumed to have failed together with the
 /// previous leader, even if the map still shows it as up.

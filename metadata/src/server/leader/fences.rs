@@ -1,11 +1,12 @@
-//! The fence driver. A fence is a numbered notification of a change in the cluster configuration
-//! group (group 0), such as a new map epoch or configuration version. The driver commits each fence
-//! to the other metadata groups, in order. It then records in group 0 the last fence that each
-//! group has committed.
+//! The fence driver, which forwards changes from the cluster configuration group (group 0) to the
+//! other metadata groups.
 //!
-//! Every replica runs one driver task for each of those groups. The tasks are idle unless the
-//! replica leads group 0. Fences are idempotent, so an old and a new leader may both send the same
-//! fence.
+//! A fence is a numbered notification of such a change, for example a new map epoch or
+//! configuration version. The driver commits the fences to each other group, in order. It then
+//! records in group 0 the last fence that the group has committed.
+//!
+//! Every replica runs one driver task per destination group. The tasks are idle unless the replica
+//! leads group 0. Fences are idempotent, so an old and a new leader may both send the same fence.
 
 use crate::server::ReplicaCore;
 use crate::state::pending_fences;

@@ -25,8 +25,8 @@ const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(in crate::server) struct JointConsensusMonitor(BTreeMap<u16, (LogId, Instant)>);
 
 impl JointConsensusMonitor {
-    /// Spawns a task to leave joint consensus for each group that has been in it for too long. Does
-    /// not block.
+    /// For each group that has been in joint consensus for too long, spawns a task that takes the
+    /// second step. Does not block.
     pub(in crate::server) fn poll(&mut self, core: &Arc<ReplicaCore>, now: Instant) {
         for group in core.groups.iter() {
             let Some((log_id, _)) = committed_joint_config(&group) else {
@@ -46,8 +46,8 @@ impl JointConsensusMonitor {
 }
 
 /// Makes the group leave joint consensus, and returns whether that succeeded. Does nothing while
-/// another membership change is running, since that change starts from the current configuration
-/// anyway.
+/// another membership change is running, because that change takes over from the joint
+/// configuration.
 async fn complete_membership_change(core: Arc<ReplicaCore>, group_id: MetaGroupId) -> bool {
     let membership_lock_attempt = core
         .membership_locks
@@ -64,10 +64,12 @@ async fn complete_membership_change(core: Arc<ReplicaCore>, group_id: MetaGroupI
     group.raft.change_membership(voters, false).await.is_ok()
 }
 
-/// If the group is in a committed joint configuration, returns its log id and the new voters.
-/// Returns `None` unless this replica is the leader and majorities of both the old and the new
-/// voters have recently acknowledged it. Without those majorities, the operator may still choose to
-/// roll the change back.
+/// If the group is in a committed joint configuration, returns that configuration's log id and new
+/// voters.
+///
+/// Returns `None` unless this replica is the leader, and has recently been acknowledged by
+/// majorities of both the old and the new voters. Without those majorities, the operator may still
+/// choose to roll the change back.
 fn committed_joint_config(group: &RaftGroup) -> Option<(LogId, BTreeSet<u64>)> {
     if !group.has_quorum() {
         return None;
@@ -94,8 +96,8 @@ mod tests {
     use tenfour_metadata_client::api::ClusterEnvelope;
     use tokio::time::{sleep, timeout};
 
-    /// Takes only the first step of removing the current leader. Returns the leader and the other
-    /// replica.
+    /// Starts removing the current leader, but stops after entering joint consensus. Returns the
+    /// leader and the other replica.
     async fn start_leader_removal([first, second]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
         loop {
             for [leader, other] in [[first, second], [second, first]] {

@@ -1,7 +1,11 @@
-//! Background tasks that the leaders of the metadata Raft groups run: failure detection, balancing
-//! of shards across disks, forwarding of cluster configuration changes (fences) to the other
-//! groups, backfills of derived data, the cluster clock, and completion of interrupted membership
-//! changes.
+//! Background tasks that run on the leaders of the metadata Raft groups:
+//!
+//! - `detector` detects failed nodes, disks and gateways.
+//! - `balancer` balances shards across disks.
+//! - `fences` forwards cluster configuration changes to the other groups.
+//! - `backfill` fills in derived data that older releases did not write.
+//! - `time` commits the cluster's clock.
+//! - `joint_consensus` completes interrupted membership changes.
 
 pub(super) mod backfill;
 pub(super) mod balancer;

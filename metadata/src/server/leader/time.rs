@@ -1,25 +1,25 @@
 //! Cluster time: a clock that is committed through Raft. Object lock and lifecycle rules use it.
 //!
 //! The leader of the cluster configuration group (group 0) commits the time about twice a minute,
-//! and forwards it to the other metadata groups. Cluster time is maintained only while a bucket
-//! needs it or an encryption key is scheduled for deletion. A gateway can request an extra commit
-//! (`ClusterQuery::RefreshTime`), for example when a retention period has just ended or a lifecycle
+//! and forwards it to the other metadata groups. It does so only while a bucket needs cluster time,
+//! or an encryption key is scheduled for deletion. A gateway can request an extra commit with
+//! `ClusterQuery::RefreshTime`, for example when a retention period has just ended or a lifecycle
 //! rule has just become due.
 //!
-//! Storage nodes report their clocks in heartbeats. Cluster time is the latest time that the clocks
-//! of a majority of all nodes have reached. No single machine can therefore advance it, and it
-//! stops while at least half of the nodes send no heartbeats. It never decreases.
+//! Storage nodes report their clocks in heartbeats. Cluster time is the latest time that a majority
+//! of these clocks have reached, so no single machine can advance it. It stops while at least half
+//! of the nodes send no heartbeats. It never decreases.
 //!
-//! A rate limit takes effect once a replica has seen cluster time advance. Whatever the nodes
-//! report, cluster time then runs at most [`SPEEDUP_MAX`] times as fast as the replica's monotonic
-//! clock. So if a faulty time server makes all clocks jump ahead, cluster time gets ahead of real
-//! time by no more than the duration of the fault.
+//! Once a replica has seen cluster time advance, it also enforces a rate limit. Cluster time then
+//! runs at most [`SPEEDUP_MAX`] times as fast as the replica's monotonic clock, whatever the nodes
+//! report. Suppose that a faulty time server makes all clocks jump ahead. Cluster time then gets
+//! ahead of real time by no more than the duration of the fault.
 //!
 //! **Remaining risk.** A leader that has not seen cluster time advance since its process started
-//! cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while
-//! most nodes' clocks are ahead, cluster time jumps ahead and stays there until real time catches
-//! up. Retention periods that end within the skipped interval then expire early, and lifecycle
-//! rules overestimate the age of objects.
+//! cannot know how long the cluster was down. It therefore trusts the nodes. If all replicas
+//! restart while most nodes' clocks are ahead, cluster time jumps ahead and stays there until real
+//! time catches up. Retention periods that end within the skipped interval then expire early, and
+//! lifecycle rules overestimate the age of objects.
 //!
 //! Unset clocks are harmless: a node whose clock is before 2025 is treated as if it sent no
 //! heartbeats.
@@ -39,8 +39,8 @@ use tokio::time::sleep_until;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// Gateways can request an extra commit of cluster time. This is the minimum interval between such
-/// commits, since each one is repeated in every metadata group.
+/// Minimum interval between the extra commits that gateways request. They are limited because each
+/// commit is repeated in every metadata group.
 const REQUESTED_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Maximum rate of cluster time relative to the replica's own clock. The rate is above 1 so that
 /// cluster time can catch up after the nodes' clocks were behind.
@@ -147,9 +147,9 @@ fn is_time_needed(config: &Config) -> bool {
         || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))
 }
 
-/// Returns the latest time that the clocks of a majority of nodes have reached, in Unix
-/// milliseconds. A node without a heartbeat within `max_heartbeat_age` counts as not having reached any time.
-/// Nodes that are marked out are ignored.
+/// Returns the latest time that a majority of the nodes' clocks have reached, in Unix milliseconds.
+/// A node whose last heartbeat is older than `max_heartbeat_age` counts as not having reached any
+/// time. Nodes that are marked out are ignored.
 fn majority_time_ms(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
@@ -187,8 +187,9 @@ struct TimeTracker {
     /// The latest cluster time in Unix milliseconds, and the local time at which this replica
     /// learned of it.
     latest_time: Option<(u64, Instant)>,
-    /// Whether this replica has seen cluster time advance at a plausible rate, which enables the
-    /// rate limit. The jumps caused by replaying a log or installing a snapshot do not count.
+    /// Whether this replica has seen cluster time advance at a plausible rate. The rate limit
+    /// applies only once this is set. Jumps caused by replaying a log or installing a snapshot do
+    /// not set it.
     has_seen_live_advance: bool,
 }
 
@@ -203,7 +204,7 @@ impl TimeTracker {
                 let elapsed =
                     now.saturating_duration_since(observed_at) + 2 * POLL_INTERVAL.scaled();
                 // Never clear the flag. If one commit is observed late and the next on time, the
-                // advance looks too fast, and that must not lift the rate limit.
+                // advance looks too fast. That must not lift the rate limit.
                 self.has_seen_live_advance |= time_ms - latest_ms <= max_advance_ms(elapsed);
                 self.latest_time = Some((time_ms, now));
             }

@@ -1,16 +1,16 @@
 //! Starts metadata Raft groups that move to this replica, and removes those that move away.
 //!
-//! **Rejoining safely.** A replica that leaves a group keeps only its persisted Raft vote. If it
-//! returned as a voter with an empty log, it could help elect a leader that lacks entries which the
-//! replica had acknowledged. When it leaves, the replica therefore records the log index of a
+//! **Rejoining safely.** A replica that leaves a group keeps only its persisted Raft vote. It must
+//! not return as a voter with an empty log. It could then help elect a leader that lacks entries
+//! which the replica had acknowledged. On leaving, the replica therefore records the log index of a
 //! membership entry that excludes it. It takes no part in elections until its log has a later entry
-//! that makes it a member again (`Group::may_vote`).
+//! that makes it a member again (`RaftGroup::may_vote`).
 //!
-//! **When a group may be removed.** The replica first pauses the group: it stops accepting the
-//! group's messages from peers, and so acknowledges no further entries. It then asks the group's
-//! leader for the member list, and removes the group only if the list omits this replica. All of
-//! the replica's acknowledgements precede that query. A leader that still relies on them lists the
-//! replica as a member, so no data that a leader relies on is ever removed.
+//! **Removing safely.** The replica first pauses the group. A paused group accepts no messages from
+//! peers, and so acknowledges no further entries. The replica then asks the group's leader for the
+//! member list, and removes the group only if the list omits this replica. All of the replica's
+//! acknowledgements precede that query. A leader that still relies on them lists the replica as a
+//! member, so no needed data is ever removed.
 
 use crate::raft::RaftGroup;
 use crate::server::ReplicaCore;
@@ -23,9 +23,9 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks for groups that have moved away. A replica that keeps running a group
-/// after being removed from it hears from no leader, and starts elections. The raised term would
-/// disrupt the group if it later moved back, so the interval is short.
+/// Interval between checks for groups that have moved away. It is short because a replica that has
+/// been removed from a group no longer hears from the leader, and starts elections. Each election
+/// raises its term, which would disrupt the group if it later moved back.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,9 +133,9 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
     }
 }
 
-/// Starts a group with empty tables and log, after its leader has contacted this replica. Does
-/// nothing if a split will create the group on this replica: such a group starts from the local
-/// copy of its parent's tables.
+/// Starts a group with empty tables and an empty log, after its leader has contacted this replica.
+/// Does nothing if a split will create the group on this replica, because such a group starts from
+/// the local copy of its parent's tables.
 async fn start_empty_group(
     core: &ReplicaCore,
     factory: &GroupFactory,
@@ -157,8 +157,8 @@ async fn start_empty_group(
 /// Unregisters the group if its leader confirms that this replica is not a member. In that case,
 /// returns the log index of the membership entry that excludes this replica.
 ///
-/// The leader is asked twice. The first query avoids pausing the group needlessly. Only the second,
-/// sent while the group is paused, makes the removal safe.
+/// The leader is asked twice. The first query avoids pausing the group needlessly. The second is
+/// sent while the group is paused, which makes the removal safe.
 async fn leave_if_not_member(
     core: &ReplicaCore,
     metadata: &Metadata,

@@ -1,9 +1,11 @@
-//! Placement of metadata groups on a subset of the replicas, and moves between replicas.
+//! Places each metadata group on a subset of the replicas, and moves groups between replicas.
 //!
 //! A group's *location* is the set of replicas that host it. The leader of group 0 (the cluster
 //! configuration group) moves one group at a time, and records each group's location in group 0
-//! ([`mover`]). However, the membership in a group's own Raft log is authoritative. A replica
-//! starts a group when the group's leader treats it as a member, and removes a group of which it is
+//! ([`mover`]).
+//!
+//! That record is not authoritative. The membership in the group's own Raft log is. A replica
+//! starts a group when the group's leader treats it as a member, and removes the group when it is
 //! no longer a member ([`host`]).
 
 mod host;
@@ -41,9 +43,9 @@ pub(super) fn handle_unhosted_group_request(
     RequestError::NotLeader(None)
 }
 
-/// Picks a random replica, other than this one, that hosts the group according to group 0. Returns
-/// its id and address. May return `None` during a split, since the new group starts on some
-/// replicas before others.
+/// Picks a random other replica that hosts the group, according to group 0. Returns its id and
+/// address. May return `None` while a split is creating the group, since it starts on some replicas
+/// before others.
 fn pick_other_hosting_replica(core: &ReplicaCore, group_id: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster_state.local_view().ok()?;
     let location = view.locations.as_ref()?.groups.get(&group_id)?;

@@ -1,11 +1,13 @@
-//! The mover: moves metadata Raft groups between replicas, and records which replicas host each
-//! group (its location). Runs on the leader of group 0 (the cluster configuration group).
+//! The mover moves metadata Raft groups between replicas. It also records each group's location,
+//! which is the set of replicas that host it. It runs on the leader of group 0 (the cluster
+//! configuration group).
 //!
 //! The mover has no persistent state of its own. It derives each step from the moved group's
 //! current membership, as reported by that group's leader. A new leader of group 0 can therefore
-//! resume after any failure. Late or duplicate requests have no effect. The mover's only in-memory
-//! state is its record of stalled moves ([`StalledMoves`]). It cancels a stalled move with
-//! `CancelGroupMove`, as an operator would.
+//! resume after any failure. Late or duplicate requests have no effect.
+//!
+//! The mover's only in-memory state is its record of stalled moves ([`StalledMoves`]). It cancels a
+//! stalled move with `CancelGroupMove`, as an operator would.
 
 use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
@@ -115,8 +117,8 @@ async fn execute_next_step(
         destination_replica: to,
         ..
     } = *group_move;
-    // `confirmed_members` returns `None` during a membership change. Wait until the change's
-    // requester or the group's leader completes it.
+    // `confirmed_members` returns `None` during a membership change. Try again later, once the
+    // change has completed.
     let Some(members) = metadata.confirmed_members(group).await? else {
         return Ok(());
     };
@@ -126,8 +128,8 @@ async fn execute_next_step(
             if !stalled_moves.was_last_step_rejected() {
                 tracing::info!(%group, from, to, "moving a metadata group");
             }
-            // The learner may take a long time to catch up with a large group, so stop waiting if
-            // the move ends.
+            // The learner may take a long time to catch up with a large group. Stop waiting if the
+            // move ends meanwhile, for example because it is cancelled.
             tokio::select! {
                 result = metadata.add_learner_to_group(group, to, address) => result?,
                 () = wait_until_move_ends(core, group_move) => return Ok(()),
@@ -208,7 +210,7 @@ async fn wait_until_move_ends(core: &ReplicaCore, group_move: &GroupMove) {
 }
 
 /// Updates group 0's record of which replicas host each group. The record becomes stale if an
-/// operator changes a group's members, or a replica is replaced after losing its store.
+/// operator changes a group's members, or if a replica is replaced after losing its database.
 async fn update_recorded_locations(
     core: &ReplicaCore,
     metadata: &Metadata,

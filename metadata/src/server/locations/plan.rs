@@ -16,7 +16,8 @@ pub(super) enum MoveStep {
     Finish,
 }
 
-/// Derives the next step from the current membership alone.
+/// Derives the next step of a move from the group's current membership, without any memory of
+/// earlier steps.
 pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
     let GroupMove {
         from,
@@ -88,8 +89,8 @@ mod tests {
     use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_types::ClusterId;
 
-    /// A request from the leader of the cluster configuration group (group 0). It may take effect
-    /// long after that leader was replaced.
+    /// A request that the leader of the cluster configuration group (group 0) sends to drive a
+    /// move. It may take effect long after that leader was replaced.
     enum DelayedRequest {
         AddLearner(GroupMove),
         ChangeVoters {

@@ -1,10 +1,11 @@
 //! Detects when the move of a metadata group to another replica has stalled.
 //!
 //! Copying a group may take hours, and only the two replicas involved know its progress. A long
-//! duration therefore does not show that a move has stalled, but repeated rejections do. Until the
-//! copy is complete, the task that drives the move keeps asking the group's leader to add the
-//! destination replica as a learner. Each time, the leader contacts the destination, and rejects
-//! the request immediately if the destination does not respond.
+//! duration therefore does not show that a move has stalled. Repeated rejections do.
+//!
+//! Until the copy is complete, the task that drives the move keeps asking the group's leader to add
+//! the destination replica as a learner. Each time, the leader contacts the destination. If the
+//! destination does not respond, the leader rejects the request immediately.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,10 +15,11 @@ use tenfour_types::Scaled;
 
 /// A move is aborted once its steps have been rejected continuously for this long.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long automatic moves avoid the destination of an aborted move. Moves are planned by the
-/// leader of the cluster configuration group (group 0). It may be able to reach the destination
-/// even though the moved group's leader cannot. Without this delay, it would start the same move
-/// again immediately.
+/// How long automatic moves avoid the destination of an aborted move.
+///
+/// Moves are planned by the leader of the cluster configuration group (group 0). That leader may be
+/// able to reach the destination even though the moved group's leader cannot. Without this delay,
+/// it would start the same move again immediately.
 const DESTINATION_AVOIDANCE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Stalled moves seen by the leader of group 0 since its election.

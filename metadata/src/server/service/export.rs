@@ -1,5 +1,6 @@
-//! Snapshot exports for backups. A request freezes a view of one metadata group's tables. The
-//! client then fetches that snapshot in chunks, with bounded memory.
+//! Exports snapshots of metadata groups for backups. An export request freezes a point-in-time view
+//! of one group's tables. The client then fetches that snapshot in chunks, so memory use is
+//! bounded.
 //!
 //! A snapshot contains every write acknowledged before the request. The leader freezes its tables
 //! after a majority has confirmed its leadership. A follower freezes its tables once it has applied
@@ -10,7 +11,7 @@
 //! also commits. The response includes the number of the exported group's last fence. The client
 //! compares these numbers to check that its snapshots of all groups are consistent.
 //!
-//! An export ends when its connection closes, when the client ends it, or after a day without
+//! An export ends when its connection closes, when the client cancels it, or after a day without
 //! requests.
 
 use crate::raft::{GroupTables, RequestError};
@@ -66,7 +67,8 @@ pub(in crate::server) async fn serve_export_request(request: InboundRequest) {
                 .core
                 .hosted_group(request.frame.group)
                 .map(|group| group.state_machine.tables());
-            // Ignore errors: the next trim request removes the remaining change log entries.
+            // Ignore errors. The next trim request removes any change log entries that this one
+            // leaves behind.
             tokio::task::spawn_blocking(move || {
                 if let Some(GroupTables::Index(store)) = tables.as_deref() {
                     let _ = store.trim_change_log(last_log_index);
@@ -195,8 +197,8 @@ async fn stream_export(
     }
 }
 
-/// Keeps an export listed in `ActiveExports`. Dropping it removes the entry, however the export's task
-/// ends.
+/// Keeps an export listed in `ActiveExports` until dropped. The entry is thus removed no matter how
+/// the export's task ends.
 struct ExportRegistration {
     core: Arc<ReplicaCore>,
     export_id: u64,

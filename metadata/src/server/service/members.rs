@@ -1,11 +1,13 @@
 //! Membership changes of the metadata Raft groups. Group 0 holds the cluster configuration, and
-//! groups 1..n hold object metadata. A new replica joins a group as a learner, and becomes a voter
-//! once it has caught up.
+//! groups 1..n (the object groups) hold object metadata. A new replica joins a group as a learner,
+//! and becomes a voter once it has caught up.
 //!
-//! Changes are made one at a time by the group's leader, which alone knows the current membership.
-//! A learner must start with an empty store and a new id: ids are never reused. A replica that lost
-//! its store rejoins as a new learner. A single change then promotes its new id to voter and
-//! removes its old id.
+//! Only the group's leader knows the current membership, so it makes all changes, one at a time.
+//!
+//! A replica's store is its data on disk, and is identified by an incarnation number. A learner
+//! must start with an empty store and a replica id that has never been used. A replica that lost
+//! its store therefore rejoins as a learner under a new id. A single change then promotes the new
+//! id to voter and removes the old id.
 
 use crate::raft::{RaftGroup, RequestError};
 use crate::raft_types::{LogId, Replica};
@@ -49,8 +51,8 @@ fn membership_log_id(group: &RaftGroup) -> (u64, u64) {
     log_id.map_or((0, 0), |log_id| (log_id.leader_id.term, log_id.index))
 }
 
-/// Returns the current voter sets. There is normally one. There are two, old and new (Raft joint
-/// consensus), during a membership change or after an interrupted one.
+/// Returns the current voter sets. There is normally one. During a membership change, or after an
+/// interrupted one, Raft is in joint consensus and there are two: the old set, then the new one.
 fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
     group
         .raft
@@ -64,10 +66,10 @@ fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
 
 /// Returns the voters that result from adding `added_voter` and removing `removed_ids`.
 ///
-/// If an interrupted change left two voter sets, the result is normally based on the new set. It is
-/// based on the old set if the request adds no voter and removes a replica that the interrupted
-/// change was adding. This rolls the interrupted change back: the replica that was being replaced
-/// stays a voter.
+/// If an interrupted change left two voter sets, the result is normally based on the new set. The
+/// exception is a rollback: a request that adds no voter, and removes a replica that the
+/// interrupted change was adding. A rollback is based on the old set, so the replica that was being
+/// replaced stays a voter.
 fn voters_after_change(
     voter_sets: &[BTreeSet<u64>],
     added_voter: Option<u64>,
@@ -150,9 +152,9 @@ pub(in crate::server) async fn handle_confirm_members(request: &InboundRequest) 
 async fn confirmed_members(group: &RaftGroup) -> Result<Option<Members>, ()> {
     let read_committed_membership = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
-        // Query the Raft core directly, since openraft's metrics may not yet show entries that the
-        // core has already sent to followers. A stale result is dangerous: a replica that is
-        // reported as a non-member deletes its data.
+        // Query openraft's core task directly, because its metrics may lag behind the entries
+        // already sent to followers. A stale result is dangerous: a replica that is reported as a
+        // non-member deletes its data.
         let effective_membership = group.raft.with_raft_state(|state| {
             let membership_state = &state.membership_state;
             let is_committed =
@@ -234,8 +236,8 @@ async fn apply_membership_change(
     })
 }
 
-/// Checks that the replica at `address` has the id `replica_id` and may join the group. Returns its address
-/// and incarnation (the id of its store).
+/// Checks that the replica at `address` has the id `replica_id` and may join the group. Returns its
+/// address and incarnation.
 async fn validate_new_member(
     core: &ReplicaCore,
     group: &RaftGroup,
@@ -338,8 +340,8 @@ async fn lock_membership<'a>(
     .await
 }
 
-/// Removes the replicas in `removed_ids` that are learners, since a voter change leaves learners in
-/// place.
+/// Removes the replicas in `removed_ids` that are learners. This is a separate step, because
+/// openraft keeps learners when the voters change.
 async fn remove_learners(
     group: &RaftGroup,
     mut removed_ids: BTreeSet<u64>,
@@ -351,7 +353,7 @@ async fn remove_learners(
     change_members(group, ChangeMembers::RemoveNodes(removed_ids)).await
 }
 
-/// A new replica, and the members whose stores were lost and that it replaces.
+/// A new replica and the members that it replaces, which have lost their stores.
 struct MemberReplacement {
     new_replica: Replica,
     lost_member_ids: BTreeSet<u64>,
@@ -368,15 +370,16 @@ async fn apply_replacement(
         .member(new_replica_id)
         .is_some_and(|member| member != replacement.new_replica)
     {
-        // Another replica claimed the same id first. The replica that asked to rejoin detects this
-        // on its own.
+        // Another replica claimed the same id first. No error is needed, because the replica that
+        // asked to rejoin detects the conflict on its own.
         return Ok(());
     }
     let voter_sets = current_voter_sets(group);
     let is_voter = |lost_id: &u64| voter_sets.iter().any(|voters| voters.contains(lost_id));
-    // If the lost replica was only a learner, its replacement stays a learner. This applies only if
-    // groups may be hosted on a subset of the replicas. Otherwise, as after a restore from backup,
-    // all replicas host every group, so every joining replica must become a voter.
+    // If the lost member was only a learner, its replacement stays a learner too, provided that a
+    // group may be hosted on a subset of the replicas. That is not allowed after a restore from
+    // backup, for example. All replicas then host every group, so every joining replica must become
+    // a voter.
     if !replacement.lost_member_ids.is_empty()
         && !replacement.lost_member_ids.iter().any(is_voter)
         && allows_partial_group_hosting(core)
@@ -403,11 +406,10 @@ fn allows_partial_group_hosting(core: &ReplicaCore) -> bool {
 /// openraft would rewrite the membership and restart all of the group's replication, including any
 /// snapshot transfer to the learner.
 ///
-/// openraft considers a learner caught up once it lags by only a few entries. In a new group, that
-/// is true even of an empty learner. Such a learner could be promoted before it has started its
-/// Raft instance for the group, or before it is allowed to vote. One more failure would then cost
-/// the group its majority. This function therefore also waits until the learner has the log entry
-/// that added it.
+/// This function also waits until the learner has the log entry that added it. openraft's own check
+/// only requires a lag of at most a few entries, which even an empty learner meets in a new group.
+/// Such a learner could be promoted before it has started its Raft instance for the group, or
+/// before it is allowed to vote. One more failure would then cost the group its majority.
 async fn add_learner_and_wait(
     group: &RaftGroup,
     learner_id: u64,
@@ -422,7 +424,8 @@ async fn add_learner_and_wait(
             })
             .await?;
         }
-        // Query the Raft core, because openraft's metrics may not show the new learner yet.
+        // Query openraft's core task directly, because its metrics may not show the new learner
+        // yet.
         let added_log_id = group
             .raft
             .with_raft_state(|state| *state.membership_state.effective().log_id())
@@ -507,9 +510,10 @@ impl From<MemberError> for RequestError {
 /// replica now responds at its address. Returns `None` if the group needs no change.
 ///
 /// Several replicas may lose their stores at the same time and choose the same new id. Group 0
-/// admits only one of them. Groups 1..n accept the admitted replica, even if its old id is no
-/// longer among their members. They reject any replica that group 0 has not admitted, since a
-/// removed replica keeps trying to rejoin for as long as it runs.
+/// admits only one of them. An object group accepts the admitted replica, even if the member that
+/// it replaces has already been removed from the group. An object group rejects any replica that
+/// group 0 has not admitted, because a removed replica keeps trying to rejoin for as long as it
+/// runs.
 async fn find_replacement(
     core: &ReplicaCore,
     group: &RaftGroup,
@@ -579,8 +583,9 @@ async fn find_replacement(
     }))
 }
 
-/// Asks the process at each member's address to identify itself, and returns the members whose
-/// address is now used by replica `replica_id`. Also tries the address that group 0 has recorded for `replica_id`.
+/// Asks the process at each member's address to identify itself. Returns the members whose address
+/// is now used by replica `replica_id`, each with the greeting that the replica sent. Also tries
+/// the address that group 0 has recorded for `replica_id`.
 async fn find_members_answering_as(
     core: &ReplicaCore,
     group: &RaftGroup,
@@ -770,7 +775,8 @@ mod tests {
             cluster_key,
             replica_addresses.values().copied().collect(),
         );
-        // `metadata` caches its list of groups before the split, so it does not know the new group.
+        // `stale_client` caches its list of groups before the split, so it does not know the new
+        // group.
         let (stale_client, other_client) = (
             Metadata::unconnected(&config),
             Metadata::unconnected(&config),

@@ -56,9 +56,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const TASKS_PER_CONNECTION_MAX: usize = 1024;
 /// Long-poll timeout: a watch request gets a response after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Some changes to group 0 (the cluster configuration group) must also be committed by every other
-/// metadata group. Such a change is called a fence. This is how long the command waits for those
-/// commits.
+/// How long a command waits for its fence to complete. A fence is a change to group 0 (the cluster
+/// configuration group) that every other metadata group must also commit.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -163,8 +162,9 @@ async fn serve_connection(
     result
 }
 
-/// Returns the connection's role. A replica that lost its store but kept its id is treated as a
-/// client rather than a peer. It can then query the members and discover the loss.
+/// Returns the connection's role. A replica that lost its data but kept its id is treated as a
+/// client, not as a Raft peer. As a client, it can still query the membership and learn that its
+/// data was lost.
 fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
     match peer_hello.role {
         Role::Replica { id, incarnation }
@@ -250,8 +250,8 @@ impl InboundConnection {
                 Some(query) => self.submit_read(&frame, ReadQuery::Cluster(query)),
                 None => self.reject(request_id, group_id, "the metadata replica failed to decode the query"),
             },
-            // Respond without spawning a task, since every batch of linearizable reads on the
-            // leader waits for this confirmation.
+            // Respond without spawning a task, because the leader waits for this confirmation
+            // before each batch of linearizable reads.
             FrameKind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
                 _ if raft_group.is_paused() => {
                     self.reject(request_id, group_id, "this replica is leaving the metadata group");
@@ -326,8 +326,9 @@ impl InboundConnection {
         }
     }
 
-    /// Responds to a peer's batched Raft heartbeats. Runs inline, exempt from the per-connection
-    /// task limit, because a peer that gets no response considers this replica failed.
+    /// Responds to a peer's batched Raft heartbeats. A peer that gets no response considers this
+    /// replica failed. This function therefore runs inline, where `TASKS_PER_CONNECTION_MAX` cannot
+    /// cause a rejection.
     fn handle_group_heartbeats(&self, peer_id: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
@@ -431,10 +432,9 @@ impl InboundConnection {
                 )
             });
         } else {
-            // This replica is either a follower, or a leader without a quorum. Such a leader may
-            // have been replaced, and does not know its successor. Neither may acknowledge the
-            // heartbeat. Return an error, so that the storage node finds the new leader before that
-            // leader marks it down.
+            // Only a leader with a quorum may acknowledge the heartbeat. A leader without one may
+            // already have been replaced, and does not know by whom. Return an error, so that the
+            // storage node finds the new leader before that leader marks the node down.
             let error = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
             self.outbox.enqueue(|out| error.write(out, request_id, 0));
         }
@@ -442,8 +442,8 @@ impl InboundConnection {
     }
 }
 
-/// Commits a group 0 command. If the other metadata groups must also commit the change (a fence),
-/// responds only once they all have.
+/// Commits a group 0 command. If the command is a fence, responds only after all other metadata
+/// groups have committed it too.
 async fn handle_cluster_command(request: &InboundRequest) {
     let command = request
         .frame
@@ -499,8 +499,8 @@ async fn handle_cluster_command(request: &InboundRequest) {
     }
 }
 
-/// Restarts the heartbeat timer of a node that registers or that an operator marks as up, so that
-/// the node is not marked down because of its earlier silence.
+/// Restarts the heartbeat timer of `node`, so that the node is not marked down because of its
+/// earlier silence. Called when a node registers, and when an operator marks it as up.
 fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
@@ -540,8 +540,8 @@ async fn handle_watch(request: &InboundRequest) {
     request.respond(&(current_versions.map_epoch, current_versions.config));
 }
 
-/// Responds with a digest of this replica's tables and their applied index. Also works on
-/// followers.
+/// Responds with this replica's last applied log index for the group, and a digest of the group's
+/// tables. Also works on followers.
 async fn handle_digest(request: &InboundRequest) {
     let Some(state_machine) = request
         .core

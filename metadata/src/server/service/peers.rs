@@ -44,9 +44,9 @@ struct SpaceReservation {
 }
 
 impl SpaceReservation {
-    /// Reserves `additional_bytes` more. Fails unless `free_disk_bytes` can hold a second copy of all incoming
-    /// snapshots. Installing a snapshot writes tables of about the snapshot's size, and openraft
-    /// stops the group if the installation fails.
+    /// Adds `additional_bytes` to the reservation. Fails unless `free_disk_bytes` can hold a second
+    /// copy of all incoming snapshots. That space is needed because installing a snapshot writes
+    /// tables of about the snapshot's size, and openraft stops the group if the installation fails.
     fn reserve(&mut self, additional_bytes: u64, free_disk_bytes: u64) -> io::Result<()> {
         self.bytes += additional_bytes;
         let total_bytes = self
@@ -80,8 +80,8 @@ type SnapshotSlot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The snapshots being received, for all groups.
 pub(in crate::server) struct IncomingSnapshots {
-    /// One slot per group, indexed by group id. A new transfer replaces the old one, whose late
-    /// requests are then rejected.
+    /// One slot per group, indexed by group id. A new transfer replaces the one in the slot. Late
+    /// requests for the replaced transfer are rejected.
     slots: Vec<SnapshotSlot>,
     /// Disk space used by all incoming snapshots.
     total_bytes: Arc<AtomicU64>,
@@ -264,8 +264,8 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
     Ok(())
 }
 
-/// Handles a bootstrapping peer's request to initialize a group on this replica, which makes this
-/// replica the group's first leader.
+/// Initializes a group at the request of a peer that is bootstrapping the cluster. This replica
+/// becomes the group's first leader.
 pub(in crate::server) async fn handle_initialise(request: &InboundRequest) {
     let Some(members) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
         return request.reject("failed to decode the list of initial members");

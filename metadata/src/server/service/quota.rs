@@ -1,6 +1,7 @@
-//! Size limit for the cluster configuration. It applies only below cluster feature level 4. At
-//! those levels, all buckets and users are sent in a single message. If the configuration exceeded
-//! the maximum message size, even requests to remove buckets or users would fail.
+//! Size limit for the cluster configuration. The limit applies only while the cluster's feature
+//! level is below 4, because all buckets and users are then sent in a single message. If the
+//! configuration exceeded the maximum message size, even requests to remove buckets or users would
+//! fail.
 //!
 //! The leader checks the limit before it proposes a command, so the check need not be deterministic
 //! across replicas. The limit is below the maximum message size, to leave headroom for commands in

@@ -23,13 +23,14 @@ use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 use thiserror::Error;
 
-/// Number of entries read and applied per batch.
+/// Number of log entries that are read and applied to the copy at a time.
 const BATCH_ENTRIES: u64 = 64;
-/// Maximum duration of one replay call, so that the caller can check for cancellation and low disk
-/// space even while the copy is far behind.
+/// Maximum duration of one call to [`SplitCopy::replay`]. The limit lets the caller check for
+/// cancellation and low disk space even while the copy is far behind.
 const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
-/// The copy is made durable (checkpointed) after this many entries or bytes, so that the parent's
-/// log can be purged while the split is in progress.
+/// The copy is made durable (checkpointed) after this many log entries, or after
+/// `CHECKPOINT_BYTES`. Checkpoints allow the parent's log to be purged while the split is in
+/// progress.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
@@ -38,7 +39,7 @@ const COPY_BYTES_PER_SECOND_MAX: u64 = 128 << 20;
 /// since its last pause. This leaves half of the CPU time to clients.
 const BYTES_BETWEEN_PAUSES: u64 = 1 << 20;
 
-/// Failure to create or advance a copy.
+/// Failure to create a copy or to apply log entries to it.
 #[derive(Debug, Error)]
 pub(super) enum CopyError {
     #[error(transparent)]
@@ -154,8 +155,8 @@ impl SplitCopy {
         })
     }
 
-    /// Applies to the copy the parent's log entries that it lacks. `last_purged_index` returns the last
-    /// index purged from the parent's log.
+    /// Applies the parent's log entries that the copy does not have yet. `last_purged_index` must
+    /// return the last index purged from the parent's log.
     pub(super) fn replay(
         &mut self,
         parent_state_machine: &StateMachine,
@@ -169,10 +170,10 @@ impl SplitCopy {
                     let split_index = split_log_index(table, self.child)?;
                     Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
                 })?;
-            // The copy is already past the split entry. This happens if it was made after the
-            // parent applied that entry, but before this replica learned of the split from the
-            // cluster configuration group (group 0). Such a copy may already lack rows that belong
-            // to the child.
+            // Fail if the copy is already past the split entry, because it may then lack rows that
+            // belong to the child. This happens if the copy was made after the parent applied that
+            // entry, while this replica's view of group 0 (the cluster configuration) was still
+            // stale.
             if is_split_applied && self.applied_index > replay_until_index {
                 return Err(CopyError::LogGap);
             }

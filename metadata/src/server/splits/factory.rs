@@ -1,4 +1,5 @@
-//! Starts and removes Raft groups, both at replica startup and later.
+//! Starts and removes a replica's metadata Raft groups, both at startup and at run time. A group's
+//! state consists of its Raft log and its tables, to which the log is applied.
 
 use crate::raft::{
     ClusterQueryHandler, GroupConfig, GroupError, GroupTables, PeerLinks, RaftGroup, RaftTiming,
@@ -66,9 +67,9 @@ impl GroupFactory {
         Ok(RaftGroup::start(config).await?)
     }
 
-    /// Starts a group from tables that already hold its full state. The group's log continues after
-    /// the tables' last applied entry, in that entry's term, so all replicas with these tables
-    /// start at the same log position.
+    /// Starts a group from tables that already hold its full state. The group's log starts right
+    /// after the tables' last applied entry, and in the same term. All replicas with identical
+    /// tables therefore start at the same log position.
     ///
     /// The group counts as started once its Raft vote is on disk. If the replica crashes before
     /// then, it calls this function again after the restart.

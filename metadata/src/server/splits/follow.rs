@@ -1,6 +1,10 @@
-//! The part of splitting a metadata group that every replica performs, whether or not it leads. The
-//! replica keeps a copy of the parent group's tables up to date. When the copy reaches the split
-//! entry (the log entry that divides the keys), the replica starts the child group from it.
+//! The part of splitting a metadata group that every replica performs, whether or not it is a Raft
+//! leader. A split moves half of the keys of a group (the parent) to a new group (the child).
+//!
+//! The replica keeps a copy of the parent's tables up to date. When the copy reaches the split
+//! entry, which is the log entry that divides the keys, the replica starts the child from the copy.
+//!
+//! Group 0 holds the cluster configuration, including the state of the current split.
 
 use super::copy::{CopyError, ReplayProgress, SplitCopy};
 use super::factory::{GroupFactory, GroupFactoryError, remove_dir_if_exists};
@@ -25,8 +29,8 @@ use tokio::task::{JoinError, JoinSet, spawn_blocking};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before a retry after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for reporting to the cluster configuration group (group 0) whether this replica has a
-/// copy. A report that times out is retried.
+/// Timeout for reporting to group 0 whether this replica has a copy. A report that times out is
+/// retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::server) async fn run_split_worker(
@@ -93,8 +97,9 @@ struct SplitWorker {
     last_copy_failed: bool,
     /// Whether all copies left on disk by aborted splits or moved groups have been removed.
     has_removed_stale_copies: bool,
-    /// Groups that already have a fence driver: the task that makes a group commit group 0's
-    /// configuration changes (fences). Includes the groups known at startup and those added since.
+    /// Groups that already have a fence driver, whether they were known at startup or added since.
+    /// A fence is a configuration change that every group must commit. A fence driver is the task
+    /// that forwards fences from group 0 to one group.
     groups_with_fence_driver: BTreeSet<MetaGroupId>,
     /// Fence drivers of the groups added since startup.
     fence_drivers: JoinSet<()>,
@@ -137,7 +142,7 @@ impl SplitWorker {
         }
     }
 
-    /// Publishes which part of the parent's log the copy still needs, so that this part is not
+    /// Records which part of the parent's log the copy still needs, so that this part is not
     /// purged.
     fn update_log_pin(&self) {
         self.core.split_log_pin.set(match &self.parent_copy {
@@ -149,9 +154,9 @@ impl SplitWorker {
         });
     }
 
-    /// Starts a fence driver for a newly added group. The leader of group 0 must run the driver
-    /// even if it cannot start that group locally, since every bucket and user change waits until
-    /// all groups have committed its fence.
+    /// Starts a fence driver for the group, unless it already has one. Every change to a bucket or
+    /// user waits until all groups have committed its fence. The leader of group 0 must therefore
+    /// run the driver even if it cannot start the group locally.
     fn ensure_fence_driver(&mut self, group_id: MetaGroupId) {
         if self.groups_with_fence_driver.insert(group_id) {
             let driver = fences::drive_new_group(Arc::clone(&self.core), group_id);
@@ -225,9 +230,11 @@ impl SplitWorker {
         Ok(())
     }
 
-    /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
-    /// copy, because tables that have failed once keep failing until they are reopened. The next
-    /// call to `advance_splits` reopens the copy and checks whether it is still usable.
+    /// Replays new log entries into the copy. Returns `None` if there is no copy.
+    ///
+    /// An error closes the copy, because tables that have failed once keep failing until they are
+    /// reopened. The next call to `advance_splits` reopens the copy and checks whether it is still
+    /// usable.
     async fn replay_into_copy(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
         let Some(mut copy) = self.parent_copy.take() else {
             return Ok(None);
@@ -253,7 +260,7 @@ impl SplitWorker {
     /// Creates the copy of the parent group, and keeps it up to date.
     async fn maintain_copy(&mut self, split: &Split) -> Result<(), SplitError> {
         let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
-        // A replica that has not received the parent group yet has nothing to copy.
+        // A replica that is not yet a member of the parent group has nothing to copy.
         let Some(parent_group) = core
             .hosted_group(parent.0)
             .filter(|group| group.member(core.id).is_some())
@@ -317,8 +324,8 @@ impl SplitWorker {
         Ok(())
     }
 
-    /// Deletes the files of a closed copy, unless the child group is running or starting on this
-    /// replica.
+    /// Deletes the files of the copy for `child`, which must already be closed. Does nothing if the
+    /// child group is running or starting on this replica.
     async fn remove_copy_files(&self, child: MetaGroupId) -> Result<(), SplitError> {
         let Some(_guard) = self.core.groups.lock_for_start(child.0).await else {
             return Ok(());
@@ -356,9 +363,9 @@ impl SplitWorker {
         for group_id in stale_groups {
             self.remove_copy_files(group_id).await?;
         }
-        // Remove the copy for a split that was aborted while the copy was being created, or while
-        // this replica was down. The local view of group 0 may be stale, so first confirm with its
-        // leader that no split is in progress.
+        // An aborted split leaves a copy behind if the copy was still being created, or if this
+        // replica was down. Before removing that copy, confirm with the leader of group 0 that no
+        // split is in progress, because the local view may be stale.
         let next_child_id = MetaGroupId(view.overview.object_groups.len() as u16 + 1);
         if self.core.hosted_group(next_child_id.0).is_none()
             && tables_dir(&self.factory.dir, next_child_id.0).exists()
@@ -376,8 +383,8 @@ impl SplitWorker {
         Ok(())
     }
 
-    /// Closes and deletes the copy if its split was aborted or the child group has moved to other
-    /// replicas. Otherwise removes any stale copies from disk.
+    /// Closes and deletes the open copy if its split was aborted, or if the child group has moved
+    /// to other replicas. Otherwise removes any stale copies from disk.
     async fn remove_unneeded_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         let is_unneeded = |copy: &mut SplitCopy| {
             let child_exists = view.overview.object_groups.contains(&copy.child);

@@ -5,9 +5,11 @@
 //! 2. Divide the keys, once every voter has its own copy of the parent's tables.
 //! 3. Trim: delete from each of the two groups the rows that now belong to the other.
 //!
-//! The parent group's leader coordinates, because the leader of group 0 (the cluster configuration
-//! group) may not host the parent. A new leader resumes from the state in the tables. A group is
-//! split automatically when its object count exceeds the split threshold.
+//! The parent's leader coordinates the split. The leader of group 0, which holds the cluster
+//! configuration, cannot do so because it may not host the parent. After an election, the new
+//! leader resumes the split from the state in the tables.
+//!
+//! A group is split automatically when its object count exceeds the split threshold.
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
@@ -38,9 +40,10 @@ const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_ROWS: u32 = 2048;
 /// Number of counting or trimming commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
-/// The keys are divided only after neither the parent group nor group 0 has changed its leader for
-/// this long. A leader change may indicate a power loss, which can destroy copies that replicas
-/// have already reported to group 0. The delay gives those replicas time to report the loss.
+/// Minimum time since the last leader change, in both the parent group and group 0, before the keys
+/// are divided. A leader change may indicate a power loss, which can destroy table copies that
+/// replicas have already reported to group 0. The delay gives those replicas time to report the
+/// loss.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
@@ -203,8 +206,8 @@ fn local_voter_ids(core: &ReplicaCore, group_id: MetaGroupId) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Evaluates `predicate` on the group's local table, which may lag. Returns `None` if the group is not
-/// hosted here or the read fails.
+/// Evaluates `predicate` on this replica's tables for the group, which may lag behind the leader.
+/// Returns `None` if the group is not hosted here or the read fails.
 async fn check_local_tables(
     core: &ReplicaCore,
     group_id: MetaGroupId,
@@ -217,10 +220,12 @@ async fn check_local_tables(
         .ok()
 }
 
-/// Submits a row-processing command `PIPELINE_DEPTH` times concurrently. Each instance processes
-/// the next batch of rows, or does nothing if none are left. The log entries then share one flush;
-/// otherwise, splitting a large group would spend most of its time waiting for flushes. Returns
-/// whether any command was committed.
+/// Submits a counting or trimming command `PIPELINE_DEPTH` times concurrently. Each submission
+/// processes the next batch of rows, or does nothing if none are left. Returns whether any of them
+/// was committed.
+///
+/// Concurrent commands share one log flush. Without that, splitting a large group would spend most
+/// of its time waiting for flushes.
 async fn commit_batches(core: &ReplicaCore, group_id: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId {
         lease: LeaseId(0),

@@ -1,11 +1,11 @@
-//! The work that each replica does to split a metadata group (the parent) into itself and a new
-//! child group.
+//! The work that each replica does to split a metadata group. A split moves half of the keys of a
+//! group (the parent) to a new group (the child).
 //!
-//! Every replica copies the parent's tables, and replays the parent's commits into the copy
-//! ([`copy`]). At the log entry that divides the keys (the split entry), the copy becomes the child
-//! group ([`follow`]). All copies are identical at that entry, so each replica can start the child
+//! Every replica copies the parent's tables, and replays the parent's log into the copy ([`copy`]).
+//! At the log entry that divides the keys (the split entry), the copy becomes the child group
+//! ([`follow`]). All copies are identical at that entry, so each replica can start the child
 //! independently. A replica without a copy starts the child empty and fetches its state from the
-//! others. Steps that must happen only once are taken by the leaders ([`lead`]).
+//! others. The Raft leaders perform the steps that must happen only once ([`lead`]).
 
 mod copy;
 mod factory;
@@ -67,8 +67,8 @@ impl SplitLogPin {
 /// (pinned). The pin lasts until the child has started on this replica.
 ///
 /// If the disk is nearly full, the pin is released early, unless the split already relies on this
-/// replica's copy. To release the pin then, the replica must first report to the cluster
-/// configuration group (group 0) that it no longer has a copy.
+/// replica's copy. A replica that has reported its copy to group 0 (the cluster configuration
+/// group) must withdraw that report before the pin is released.
 pub(super) fn pinned_log_index(
     core: &ReplicaCore,
     group: &RaftGroup,

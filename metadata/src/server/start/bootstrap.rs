@@ -1,12 +1,14 @@
 //! Cluster bootstrap.
 //!
-//! One replica is configured to bootstrap a new cluster. It first needs *all* its peers to confirm
-//! that they know of no existing cluster, since an unreachable peer might know of one. Bootstrap
-//! happens only once (see `bootstrap_marker`).
+//! One metadata replica is configured to bootstrap a new cluster. *All* its peers must first
+//! confirm that they know of no existing cluster, since an unreachable peer might know of one.
+//! Bootstrap happens only once (see `bootstrap_marker`).
 //!
-//! The first log entry of every group includes each member's incarnation (the id of its store), so
-//! that a replica that later loses its store is never mistaken for the original member. Initial
-//! leaders are spread across the replicas.
+//! A replica's store is its data on disk, and is identified by an incarnation number. The first log
+//! entry of every Raft group records each member's incarnation. A replica that later loses its
+//! store is therefore never mistaken for the original member.
+//!
+//! The groups' initial leaders are spread across the replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
@@ -30,8 +32,8 @@ const PEER_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 const BOOTSTRAP_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bootstraps the cluster if this replica is configured to. Call this after the Raft groups have
-/// started. Fails if the replica's store was lost: the cluster knows this replica's id, but with a
-/// different incarnation.
+/// started. Fails if this replica's store was lost, which is the case if the cluster knows its id
+/// under a different incarnation.
 pub(in crate::server) async fn bootstrap_if_configured(
     core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,
@@ -114,8 +116,9 @@ async fn collect_initial_members(
         }
         let (incarnation, greeting) = loop {
             match fetch_greeting(&core.link_identity, address).await {
-                // A peer that already belongs to a cluster may have rejoined under a new id, so a
-                // mismatch is not a configuration error. The existing cluster is reported below.
+                // Tolerate an unexpected id if the peer already belongs to a cluster, because it
+                // may have rejoined under a new id. The existing cluster is reported as an error
+                // below.
                 Ok(response) if response.id == replica_id || response.greeting.is_bootstrapped => {
                     break (response.incarnation, response.greeting);
                 }
@@ -255,8 +258,8 @@ async fn finish_bootstrap(
         replica_addresses: core.peers.values().cloned().collect(),
         timeout: BOOTSTRAP_COMMAND_TIMEOUT,
     });
-    // Raise the feature level before the bootstrap command, so that no client sees the new cluster
-    // at a lower level than all replicas support.
+    // Raise the feature level to the highest that all replicas support. Do this before the
+    // bootstrap command, so that no client ever sees the new cluster at a lower level.
     let feature_level = levels::fetch_highest_common_level(core, members)
         .await
         .ok_or(BootstrapError::FeatureLevelUnknown)?;

@@ -1,5 +1,5 @@
 //! Bootstrap markers: files that record that the cluster was bootstrapped. They are kept outside
-//! the replicas' stores, because all stores may be lost at once.
+//! the replicas' data directories (stores), because all stores may be lost at once.
 //!
 //! An unmounted disk looks like a new disk, so all replicas may start with empty stores and no
 //! record of the cluster. To prevent a second bootstrap, each member writes markers that contain
@@ -7,7 +7,7 @@
 //! `bootstrap` option thus takes effect only once, even if it is left in a replica's configuration.
 //!
 //! There is one marker next to the data directory and one next to the configuration file, since
-//! either location may be read-only or on the missing disk.
+//! either location may be read-only or on the unmounted disk.
 
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, PeerVerdict, query_peers};
@@ -20,8 +20,7 @@ use std::time::Duration;
 use tenfour_types::{ClusterId, REPEAT_INTERVAL, Scaled};
 use tokio::time::timeout;
 
-/// Once one peer has reported an existing cluster, how long to wait for each further peer's
-/// response.
+/// How long to wait for each remaining peer, after one peer has reported an existing cluster.
 const REMAINING_PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long to wait for another replica to bootstrap the cluster again, after all replicas have
 /// reported that their stores are empty.
@@ -85,7 +84,8 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !existing_markers(config).is_empty()
 }
 
-/// Benign reasons for an empty store despite a bootstrap marker: in these cases, no data was lost.
+/// Why a replica's store is empty although a bootstrap marker exists. Covers only the cases in
+/// which no data was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreReason {
     /// The cluster has just been bootstrapped with this replica as a member.
@@ -163,9 +163,10 @@ async fn wait_until_member(core: &ReplicaCore) {
     }
 }
 
-/// Rejects a bootstrap that has no root user, since a root user cannot be added later. The check is
-/// skipped if a marker exists. The cluster then already has its root user, even if this replica has
-/// not applied the entry that created the user.
+/// Rejects a bootstrap that has no root user, since a root user cannot be added later.
+///
+/// The check is skipped if a marker exists, because the cluster then already has a root user. This
+/// replica may just not have applied the log entry that created it.
 pub(in crate::server) fn require_root_user(
     config: &MetadataServerConfig,
 ) -> Result<(), StartError> {
@@ -177,7 +178,7 @@ pub(in crate::server) fn require_root_user(
     }
 }
 
-/// Returns the configured marker paths at which a file counts as a marker for this cluster.
+/// Returns the configured paths that may hold a marker for this cluster (see `may_be_marker`).
 fn existing_markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
     config
         .bootstrap_markers

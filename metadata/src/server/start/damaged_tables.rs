@@ -4,9 +4,9 @@
 //! its data is still readable. Once the other replicas have a quorum without it, the replica stops.
 //! When it next starts, it fetches the group's tables from the leader.
 //!
-//! The replica keeps its identity, since its votes and log are intact. The leader's copy is
-//! consistent with that log: the copy contains only committed state, and is no older than this
-//! replica's last purged log entry.
+//! The replica keeps its id, since its Raft votes and log are intact. The fetched tables are
+//! consistent with that log. They contain only committed state, and they include every entry that
+//! this replica has purged from its log.
 
 use crate::raft::tables_dir;
 use crate::raft_types::SnapshotStream;
@@ -24,23 +24,22 @@ use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;
 
-/// At startup, how long to wait for the other replicas to have a leader. After this, the replica
+/// How long a starting replica waits for the other replicas to elect a leader. If they do not, it
 /// starts with its damaged tables.
 const PEER_LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
 /// time.
 const QUORUM_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Maximum random delay before the replica stops again, if its tables are still damaged after
-/// startup. In that case the fetch at startup has failed, for example because the other replicas
-/// were restarting with damaged tables too, or because the disk is full. The next start retries the
-/// fetch.
+/// Maximum random delay before a replica stops again, if it started with damaged tables. Stopping
+/// lets the next start retry the fetch that failed. A fetch can fail because the other replicas
+/// were restarting with damaged tables too, or because the disk is full.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;
 
-/// Watches for damaged tables, and then stops this replica as soon as the others have a majority
-/// without it.
+/// Watches for damaged tables. Once it finds any, stops this replica as soon as the others have a
+/// quorum without it.
 pub(in crate::server) async fn stop_when_tables_damaged(core: Arc<ReplicaCore>) {
     let sleep_random_duration =
         |max_pause| tokio::time::sleep(rand::random_range(Duration::ZERO..max_pause).scaled());

@@ -1,5 +1,5 @@
-//! Opens a replica's data directory at startup: checks its identity, opens the log and tables, and
-//! verifies that they are consistent.
+//! Opens a metadata replica's data directory at startup. Checks that the directory belongs to this
+//! replica, opens each Raft group's log and tables, and verifies that the two are consistent.
 
 use crate::raft::{GroupTables, StateMachine, tables_dir};
 use crate::raft_types::LogId;
@@ -32,8 +32,8 @@ pub(in crate::server) struct GroupStorage {
 }
 
 impl OpenReplicaDirectory {
-    /// Opens the directory, accepting damaged tables for the groups in `tolerated_damaged_groups`.
-    /// Blocks.
+    /// Opens the directory, using blocking I/O. Damaged tables are an error, except for the groups
+    /// in `tolerated_damaged_groups`.
     pub(in crate::server) fn open(
         dir: &Path,
         expected_identity: ReplicaIdentity,
@@ -72,10 +72,10 @@ impl OpenReplicaDirectory {
         let group_ids: Vec<u16> = (0..=identity.index_groups)
             .chain(split_group_ids.copied())
             .collect();
-        // A departure record normally means that the group has moved off this replica. But the
-        // group has moved back if the cleanup finished and the group has tables or a log again.
-        // Even a log without tables counts, because the replica may have acknowledged entries in
-        // that log.
+        // A departure record is written when a group moves off this replica. The record remains if
+        // the group later moves back. The group has moved back if its old data was cleaned up and
+        // it has tables or a log again. A log without tables is enough, because the replica may
+        // have acknowledged entries in that log.
         let has_moved_away = |group_id: &u16| {
             let Some(log_state) = log_states.get(group_id) else {
                 return false;
@@ -136,7 +136,7 @@ impl OpenReplicaDirectory {
 }
 
 /// Opens a group's state machine, and checks that the log still holds every entry that has not been
-/// applied. Also returns the id of the last applied entry. Blocks.
+/// applied. Also returns the id of the last applied entry. Uses blocking I/O.
 fn open_state_machine(
     group_id: MetaGroupId,
     database: &Arc<Database>,

@@ -1,4 +1,5 @@
-//! Replica startup errors, with advice for the operator.
+//! Startup errors of a metadata replica, with advice for the operator. A replica's store is its
+//! data on disk: the log and the tables of each Raft group.
 
 use crate::store::{IdentityError, REJOIN_HELP, StoreError};
 use crate::table::TableError;
@@ -53,7 +54,8 @@ pub enum StartError {
         peer: u64,
         address: HostPort,
     },
-    /// Bootstrap would replace a cluster whose data all replicas have lost.
+    /// Bootstrap was requested, but the cluster was bootstrapped before and all replicas have lost
+    /// its data.
     #[error(
         "this cluster was already bootstrapped, but no replica has its data; refusing to replace \
          it with an empty cluster. Check that the disks of the metadata service are mounted. If \
@@ -107,8 +109,8 @@ impl StartError {
     }
 
     /// Returns whether the replica's store is missing or damaged, in which case the replica must
-    /// not rejoin under its old id. `ClusterExists` counts too: the replica's store is empty
-    /// although its peers belong to a cluster.
+    /// not rejoin under its old id. This includes `ClusterExists`, which means that the store is
+    /// empty although the peers belong to a cluster.
     pub(super) fn is_store_lost(&self) -> bool {
         match self {
             Self::LostStore { .. }

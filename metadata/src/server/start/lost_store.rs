@@ -1,6 +1,8 @@
-//! Queries the other replicas to determine whether this replica's store is empty because the
-//! replica is new, or because its data was lost. Each store has a random id, its incarnation. The
-//! cluster records each member's incarnation, so a recreated store does not match.
+//! Determines why a metadata replica's store (its data on disk) is empty: either the replica is
+//! new, or its data was lost.
+//!
+//! Each store has a random id, its incarnation. The cluster records each member's incarnation. By
+//! querying its peers, a replica can therefore tell whether its store was recreated.
 
 use crate::server::ReplicaCore;
 use crate::server::greeting::{GREET_TIMEOUT, wait_for_greeting};
@@ -15,8 +17,8 @@ use tokio::task::JoinSet;
 /// How to interpret an empty store in an existing cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EmptyStorePolicy {
-    /// The store counts as lost if this replica's id belongs to a member. Otherwise this is a new
-    /// replica, which an operator must add.
+    /// The store counts as lost if the cluster has a member with this replica's id. Otherwise this
+    /// is a new replica, which an operator must add.
     LostIfMember,
     /// The store always counts as lost, because the replica is assumed to have been a member.
     AlwaysLost,
@@ -24,9 +26,9 @@ pub(super) enum EmptyStorePolicy {
     AlreadyReplaced,
 }
 
-/// Fails if the store is empty but its replica id belongs to a member. If the peers do not respond
-/// in time, startup proceeds and the check continues in the background. That is safe: if the store
-/// was lost, the peers reject the new incarnation anyway.
+/// Fails if the peers report that this replica's store was lost. If they do not respond in time,
+/// startup proceeds and the check continues in the background. That is safe, because the peers
+/// reject a member whose incarnation has changed.
 pub(super) async fn check_for_lost_store(
     core: &Arc<ReplicaCore>,
     policy: EmptyStorePolicy,
@@ -74,19 +76,20 @@ pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy)
 /// What the peers know about a replica with an empty store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PeerVerdict {
-    /// The store was lost: the id is a member with another incarnation, or a cluster exists and the
-    /// policy is `AlwaysLost`.
+    /// The store was lost. Either the replica's id belongs to a member with another incarnation, or
+    /// a cluster exists and the policy is `AlwaysLost`.
     StoreLost,
-    /// The id is a member with this incarnation.
+    /// The replica's id belongs to a member with the same incarnation.
     SameIncarnation,
-    /// A cluster exists, and the id is not a member.
+    /// A cluster exists, but no member has the replica's id.
     NotMember,
     /// All peers responded, and none belongs to a cluster.
     NoCluster,
 }
 
-/// Waits until a peer lists this replica's id as a member, or all peers have responded. Once a peer
-/// reports a cluster, waits at most `grace_period` for each further response.
+/// Asks all peers about this replica. Returns as soon as a peer lists this replica's id as a
+/// member, or when all peers have responded. After a peer has reported a cluster, waits at most
+/// `grace_period` for each further response.
 pub(super) async fn query_peers(
     core: &ReplicaCore,
     policy: EmptyStorePolicy,

@@ -1,5 +1,5 @@
-//! Replica startup: data directory, identity, stores, groups, listener and, if configured, cluster
-//! bootstrap.
+//! Startup of a metadata replica. Opens the data directory, starts the Raft groups, the listener
+//! and the background tasks, and bootstraps the cluster if configured to.
 
 mod bootstrap;
 mod bootstrap_marker;
@@ -187,8 +187,8 @@ async fn try_start_replica(
             },
         )
     };
-    // The factory keeps the tables of the cluster configuration group (group 0) open, through
-    // `cluster_query_handler`. If startup fails, the factory must be dropped, so that the next
+    // The factory holds `cluster_query_handler`, which keeps the tables of group 0 (the cluster
+    // configuration group) open. If startup fails, the factory must be dropped, so that the next
     // attempt can open those tables.
     let group_factory = Arc::new(GroupFactory {
         replica_id: config.id,
@@ -366,8 +366,12 @@ fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Detects failed groups and stores, triggers checkpoints and log purges, completes interrupted
-/// membership changes, and deletes abandoned incoming snapshots.
+/// Runs periodic checks and maintenance:
+///
+/// - Stops the replica if a group, the log writer or the data directory has failed.
+/// - Triggers checkpoints and log purges.
+/// - Completes interrupted membership changes.
+/// - Deletes abandoned incoming snapshots.
 async fn monitor_groups(
     core: Arc<ReplicaCore>,
     database: Arc<Database>,

@@ -1,16 +1,16 @@
-//! Rejoins the cluster after the replica's store was lost or damaged. The replica rejoins under a
-//! new id, with an empty directory. It is a learner until it has caught up.
+//! Rejoins the cluster after a metadata replica's store (its data on disk) was lost or damaged. The
+//! replica rejoins under a new id, with an empty directory. It is a learner until it has caught up.
 //!
-//! The votes and log acknowledgements in the lost store are unknown, so the old id is never reused.
-//! The other replicas add the new replica and remove the old one. As long as they form a majority
-//! of every Raft group, they hold every acknowledged write. The old store is moved aside only after
-//! that majority has responded, since it might otherwise hold the last copy of some data. The most
-//! recent old store is kept in the `lost/` subdirectory.
+//! The old id is never reused, because the replica no longer knows which Raft votes it cast or
+//! which log entries it acknowledged. The other replicas add the new replica and remove the old
+//! one. As long as they form a majority of every Raft group, they hold every acknowledged write.
+//! The old store is moved aside only after that majority has responded, since it might otherwise
+//! hold the last copy of some data. The most recent old store is kept in the `lost/` subdirectory.
 //!
 //! After a rejoin, the stored replica id differs from the id in the configuration file. The data
 //! directory therefore also records the configured id, and startup checks it. The check detects a
-//! directory that was copied to another machine. Such a copy would duplicate the original replica,
-//! and must not vote.
+//! directory that was copied to another machine. A replica started on such a copy would duplicate
+//! the original, and must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
@@ -29,8 +29,8 @@ use tenfour_types::{MetaGroupId, Scaled};
 
 /// Subdirectory into which the files of a lost or damaged store are moved.
 const LOST_DIR: &str = "lost";
-/// After a replica has rejoined under a new id, this file records its original id, which the
-/// configuration file still contains.
+/// File that records the replica's id from the configuration file, once the replica has rejoined
+/// under a different id.
 const CONFIGURED_ID_FILE: &str = "configured-id";
 /// How long to wait for a majority of the other replicas. After that, the start fails and should be
 /// retried.
@@ -38,7 +38,7 @@ const PEER_MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a group to admit the new replica, after which the request is retried.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delay before retrying a rejected request.
+/// Delay before asking a group again to admit the new replica.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Moves the lost store aside and switches `config` to a new replica id. Records `configured_id`,
@@ -253,8 +253,8 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
         let mut last_logged_reason = String::new();
         loop {
             let result = metadata.rejoin_group(group, core.id).await;
-            // Another replica that lost its store at the same time may have claimed the same id
-            // first.
+            // Stop if the new id now belongs to another replica. That replica may have lost its
+            // store at the same time, and claimed the id first.
             if was_store_lost(&core, EmptyStorePolicy::AlreadyReplaced).await == Some(true) {
                 return core.report_fatal_error(StartError::LostStore { id: core.id }.to_string());
             }

@@ -1,10 +1,10 @@
 //! Numbering and retention of metadata backups, as recorded in the cluster configuration group
-//! (group 0). Backup numbers are never reused, so the stripes that store different backups cannot
-//! be confused.
+//! (group 0). Backups are stored in erasure-coded stripes that are identified by the backup's
+//! number, so numbers are never reused.
 //!
-//! An incremental backup can be restored only with the full backup that it depends on. From feature
-//! level 3 on, a full backup and its incremental backups therefore expire together. A series id
-//! links the backups that may build on each other; 0 means that there is no series.
+//! An incremental backup can be restored only with the full backup that it depends on. From cluster
+//! feature level 3 on, a full backup and its incremental backups therefore expire together. Backups
+//! that may build on each other share a series id. The id 0 means that there is no series.
 //!
 //! Invariant: the last restorable backup is never removed.
 
@@ -32,8 +32,8 @@ pub fn load_backup_series(table: &dyn Table) -> Result<BackupSeries, TableError>
     })
 }
 
-/// Returns the highest backup number at the time the metadata was restored; backups with higher
-/// numbers were taken after the restore. Returns `None` if the metadata was never restored.
+/// Returns the highest backup number at the time the metadata was restored, or `None` if it was
+/// never restored. Backups with higher numbers were taken after the restore.
 pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
     rows::get(
         table,
@@ -42,9 +42,11 @@ pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, Tabl
     )
 }
 
-/// Called after a restore. `required_backups` are the older backups that the restored one depends
-/// on; any that are missing are added to the retained list. Also abandons any full backup that was
-/// in progress, and clears the series id. This forces the next backup to be a full one.
+/// Forces the next backup after a restore to be a full one: clears the series id, and abandons any
+/// full backup that was in progress.
+///
+/// `required_backups` are the older backups that the restored backup depends on. They are added to
+/// the retained backups if they are missing.
 pub fn reset_series_after_restore(
     table: &mut dyn TableMut,
     required_backups: &[BackupInfo],
@@ -125,8 +127,8 @@ pub(super) fn start_full_backup(
     Ok(reply)
 }
 
-/// Records a completed backup. Used below feature level 3. Rejects the backup if a later one has
-/// superseded it, since a superseded backup's data may already be partly deleted.
+/// Records a completed backup, below feature level 3. Rejects the backup if a later one has already
+/// completed, because the data of such a superseded backup may be partly deleted.
 pub(super) fn finish(
     txn: &mut ClusterTxn<'_>,
     backup: &BackupInfo,
@@ -135,9 +137,10 @@ pub(super) fn finish(
         backups: mut stored_backups,
         full_backups,
     } = load_backup_series(txn.table)?;
-    // If a full backup has been recorded, the cluster reached feature level 3 while this backup
-    // ran. Reject this backup in that case: the code below expires backups by count, and could
-    // remove a full backup that incremental backups depend on.
+    // Full backups are recorded only from feature level 3 on. If one exists, the cluster reached
+    // that level while this backup ran, and this backup is rejected. Otherwise the code below,
+    // which expires backups by count, could remove a full backup that incremental backups depend
+    // on.
     let has_full_backups = !full_backups.retained.is_empty();
     if has_full_backups
         || stored_backups.highest_number() >= backup.number

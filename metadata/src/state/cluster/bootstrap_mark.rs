@@ -1,8 +1,8 @@
 //! The state mark ([`StateMark`]): a random id that changes whenever the metadata is reset or
 //! restored, so that storage nodes can detect the reset or restore.
 //!
-//! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins,
-//! and all of them receive the winning mark.
+//! Invariant: the mark is replaced only by compare-and-swap. Of several concurrent requests, one
+//! wins, and all of them receive the winner's mark.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -14,8 +14,8 @@ pub(super) fn load_mark(table: &dyn Table) -> Result<Option<StateMark>, TableErr
     rows::get(table, Space::State, &keys::state(tag::STATE_MARK))
 }
 
-/// Sets the mark if none exists or the current mark is `expected_mark`. Returns the mark that is in
-/// effect afterwards.
+/// Stores `new_mark` if there is no mark yet, or if the current mark's id is `expected_mark`.
+/// Returns the mark that is in effect afterwards.
 pub(super) fn compare_and_swap_mark(
     txn: &mut ClusterTxn<'_>,
     expected_mark: Option<u128>,

@@ -1,10 +1,12 @@
 //! Bucket creation and removal. Names are unique in the cluster, and a recreated bucket gets a new
 //! id.
 //!
-//! Removal has two steps. First, the cluster configuration group (group 0) closes the bucket to
-//! writes. The other metadata groups learn of this through a fence (an ordered change that each of
-//! them commits). Second, the caller checks in every group whether the bucket is empty, and reports
-//! the result to group 0. An empty bucket is removed, and a non-empty one is reopened.
+//! Removal has two steps:
+//!
+//! 1. The cluster configuration group (group 0) closes the bucket to writes. It informs the other
+//!    metadata groups with a fence, which is a change that each of them commits in order.
+//! 2. The caller checks in every group whether the bucket is empty, and reports the result to group
+//!    0. An empty bucket is removed, and a non-empty one is reopened.
 //!
 //! Nothing is committed to a closed bucket, so the result of the check stays valid until the bucket
 //! is reopened. Each attempt to close a bucket has a number (its *round*), and a late result from

@@ -1,6 +1,8 @@
-//! Reads the cluster configuration in batches of bounded size. An entry is one bucket, bucket's
-//! settings, user or IAM document. A reader gets either all entries, page by page, or only those
-//! that changed since a given version. A change log lists the entries that each version changed.
+//! Reads the cluster configuration in batches of bounded size.
+//!
+//! The configuration consists of entries: one for each bucket, user and IAM document, and one for
+//! each bucket's settings. A reader gets either all entries, page by page, or only those that
+//! changed since a given version. A change log lists the entries that each version changed.
 
 use super::buckets::BucketRow;
 use super::entries::{CONFIG_ENTRY_TAGS, row_key};

@@ -1,4 +1,6 @@
-//! Writes the config entries: one row for each bucket, bucket's settings, user and IAM document.
+//! Writes the entries of the cluster configuration. Each bucket, user and IAM document has one
+//! entry, and so do each bucket's settings. An entry is stored as one row.
+//!
 //! From feature level [`CONFIG_ENTRIES_LEVEL`] on, the entries are counted, and a change log
 //! records the keys that each config version changes.
 
@@ -37,10 +39,10 @@ fn load_entry_count(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 impl ClusterTxn<'_> {
-    /// Whether config entries are tracked individually: changes are logged, buckets are indexed by
-    /// id, and the number of entries is limited. This is the case from feature level
-    /// `CONFIG_ENTRIES_LEVEL` on. Below it, the config is sent as a single message, and its total
-    /// size is limited instead.
+    /// Whether config entries are tracked individually, which is the case from feature level
+    /// `CONFIG_ENTRIES_LEVEL` on. Changes are then logged, buckets are indexed by id, and the
+    /// number of entries is limited. Below that level, the config is sent as a single message, and
+    /// its total size is limited instead.
     pub(super) fn tracks_config_entries(&self) -> bool {
         self.cluster_feature_level >= CONFIG_ENTRIES_LEVEL
     }

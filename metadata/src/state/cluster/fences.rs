@@ -44,11 +44,12 @@ pub(super) fn last_committed_fence(
     Ok(rows::get(table, Space::State, &keys::last_committed_fence(group))?.unwrap_or(0))
 }
 
-/// Records in group 0 each metadata group's last committed fence, as read from that group's own
-/// tables. Used when restoring from one replica, whose groups may have applied different fences.
+/// Sets where group 0 resumes forwarding fences to each group. `committed_fences` holds each
+/// group's last committed fence, as read from that group's own tables. Used when restoring from a
+/// single replica, whose groups may be at different fences.
 ///
-/// Returns the first group that cannot continue from its fence, if any. Such a group is either
-/// ahead of group 0, or needs fences that group 0 has already discarded.
+/// Returns the first group for which forwarding cannot resume, if any. Such a group is either ahead
+/// of group 0, or needs fences that group 0 has already discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
     committed_fences: &[(MetaGroupId, u64)],

@@ -1,14 +1,16 @@
 //! Grows and shrinks the cluster: admits, drains, replaces and removes storage nodes, and moves
-//! placement group slots a few at a time. A slot assigns one shard position of a placement group to
-//! a disk. A new node's disks are *held* (unused) until the node is admitted.
+//! slots between disks a few at a time.
+//!
+//! A slot assigns one shard position of a placement group to a disk. The cluster map lists all
+//! nodes, disks and slots. A new node's disks are *held* (unused) until the node is admitted.
 //!
 //! Invariants:
 //!
 //! - A disk gets slots only after it has been admitted.
 //! - A draining disk keeps serving its shards.
 //! - A node stays in the cluster map while any slot is assigned to its disks or moving off them.
-//! - The ids of a removed node and its disks are never reused, because an in-flight commit may
-//!   still reference them.
+//! - The ids of a removed node and its disks are never reused, because an in-flight metadata commit
+//!   may still reference them.
 
 use super::ClusterTxn;
 use super::map::{load, publish_map};
@@ -48,8 +50,8 @@ pub(super) fn admit_nodes(
     publish_map(txn, &old_map, map)
 }
 
-/// Makes the metadata groups accept commits that reference shards on these nodes again. An
-/// unfinished node removal (see [`prepare_node_removal`]) may have made the groups reject such commits.
+/// Lets the metadata groups accept commits that reference shards on these nodes. This undoes
+/// [`prepare_node_removal`], in case a removal was started but not finished.
 pub(super) fn allow_commits_to_nodes(
     txn: &mut ClusterTxn<'_>,
     map: &ClusterMap,
@@ -124,9 +126,9 @@ pub(super) fn start_node_replacement(
     publish_map(txn, &old_map, map)
 }
 
-/// Prepares a node's removal. Sends all metadata groups a fence (an ordered change that each of
-/// them commits), after which they reject commits that reference shards on the node. This command
-/// is rejected if any slot still references the node's disks.
+/// Prepares a node's removal, by making all metadata groups reject commits that reference shards on
+/// the node. The groups are informed with a fence, which is a change that each of them commits in
+/// order. This command is rejected if any slot still references the node's disks.
 pub(super) fn prepare_node_removal(
     txn: &mut ClusterTxn<'_>,
     node: NodeId,
@@ -159,8 +161,8 @@ pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterRe
     publish_map(txn, &old_map, map)
 }
 
-/// Returns the node's disks, provided that the node is out or draining and that no slot references
-/// its disks.
+/// Returns the node's disks if the node may be removed. It must be draining or marked out, and no
+/// slot may reference its disks.
 fn disks_of_removable_node(
     map: &ClusterMap,
     node_id: NodeId,

@@ -1,4 +1,5 @@
-//! IAM documents: one row per document, plus a revision that counts identity changes.
+//! Stores the identities: users and IAM documents, one row each. The identities revision is a
+//! counter that each change increments, so that a change prepared from stale data can be rejected.
 
 use super::{ClusterTxn, settings};
 use crate::state::keys::{self, tag};
@@ -14,10 +15,11 @@ pub(super) fn load_revision(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES_REVISION))?.unwrap_or_default())
 }
 
-/// Increments the revision. Call this when a command other than an `IdentityChange` has changed
-/// access keys. An `IdentityChange` that was prepared at the previous revision is then rejected, so
-/// its sender must validate it again against the new access keys. Does nothing if there has never
-/// been an identity change (revision 0).
+/// Increments the revision, unless it is still 0 because no `IdentityChange` has ever been applied.
+///
+/// Call this when any other command has changed access keys. An `IdentityChange` that was prepared
+/// at the previous revision is then rejected, and its sender must validate it again against the new
+/// access keys.
 pub(super) fn bump_revision_if_used(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match load_revision(txn.table)? {
         0 => Ok(()),

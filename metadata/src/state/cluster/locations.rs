@@ -1,9 +1,11 @@
 //! Tracks which replicas host each metadata group.
 //!
 //! A group's own Raft log is authoritative for its voters. The cluster configuration group (group
-//! 0) keeps a copy of each group's voter list, called its *location*. Clients use the location to
-//! find the group. Until the first group move, no locations are stored, and every replica hosts
-//! every group.
+//! 0) keeps a copy of that voter list, called the group's *location*. Clients use the location to
+//! find the group.
+//!
+//! A group can be moved from one replica to another. Until the first such move, no locations are
+//! stored, and every replica hosts every group.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -34,8 +36,8 @@ pub(super) fn save_locations(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Records a group's voters. The report is ignored if a later membership (a higher
-/// `membership_index`, the log index of the membership entry) is already recorded.
+/// Records a group's voters. `membership_index` is the log index of the Raft membership entry that
+/// lists them. Does nothing if a later membership is already recorded.
 pub(super) fn record_location(
     txn: &mut ClusterTxn<'_>,
     group: MetaGroupId,

@@ -1,14 +1,17 @@
-//! The cluster map. Every change creates a new epoch. Fences (ordered changes that every other
-//! metadata group commits) announce the new epoch and the slots that moved. A slot assigns one
-//! shard position of a placement group to a disk.
+//! The cluster map, which lists the storage nodes, their disks and the placement groups. A
+//! placement group has one slot for each shard position. The slot names the disk that stores that
+//! shard.
 //!
-//! Slots move immediately when their disk is lost: the disk is poisoned (failed), or its node is
-//! marked out. A node that is only down keeps its slots. Moves caused by adding or draining nodes,
-//! or by changes of weights and racks, happen in steps (`metadata/src/state/cluster/growth.rs`). A
-//! repair counts for a moved slot only if it used the map of the move's epoch, or a later map.
+//! Every change to the map creates a new epoch. The new epoch and the moved slots are announced
+//! with fences, which are changes that every other metadata group commits in order.
 //!
-//! At feature level 1, all slot moves that a change requires happen in a single epoch. Replicas of
-//! older releases behave that way, and all replicas must compute the same map.
+//! A disk's slots move immediately if the disk is poisoned (failed), or if its node is marked out.
+//! A node that is only down keeps its slots. Slots move gradually when nodes are added or drained,
+//! or when weights or racks change (`metadata/src/state/cluster/growth.rs`). A moved slot counts as
+//! repaired only if the repair used a map that included the move.
+//!
+//! At feature level 1, slots never move gradually: each change makes all its moves in a single
+//! epoch. Replicas of older releases behave that way, and all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -27,7 +30,7 @@ pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_MAP))?.unwrap_or_default())
 }
 
-/// Whether all replicas support moving slots in steps.
+/// Whether all metadata replicas support moving slots gradually, over several epochs.
 pub(super) fn supports_gradual_moves(txn: &ClusterTxn<'_>) -> Result<bool, TableError> {
     Ok(cluster_level(txn.table)? > Level::FIRST)
 }
@@ -46,8 +49,9 @@ pub(super) fn replan_placement_groups(
     })
 }
 
-/// Records that a repair using the map at `repair_epoch` has confirmed that `disk` holds all shards of
-/// these slots. Skips slots that are no longer assigned to `disk`, or that moved after `repair_epoch`.
+/// Records that a repair has confirmed that `disk` holds all shards of `slots`. The repair used the
+/// map at `repair_epoch`. Skips slots that moved after that epoch, or that are no longer assigned
+/// to `disk`.
 pub(super) fn mark_slots_repaired(
     txn: &mut ClusterTxn<'_>,
     disk: DiskId,
@@ -100,9 +104,9 @@ pub(super) fn create_placement_groups(
     publish_map(txn, &old_map, map)
 }
 
-/// Returns the number of node losses that stripes must survive. This is normally the map's value.
-/// If that is unset (0) and the feature `level` allows shortened stripes (fewer shards than 10+4),
-/// it is the default.
+/// Returns the number of node losses that stripes must survive. Returns the map's value, unless
+/// that is unset (0) and the feature level allows shortened stripes, in which case the default
+/// applies. A shortened stripe has fewer shards than the usual 10+4.
 fn effective_node_losses(level: Level, map: &ClusterMap) -> u8 {
     match map.target_node_tolerance {
         0 if level >= SHORTENED_STRIPES_LEVEL => NODE_TOLERANCE_DEFAULT,
@@ -123,8 +127,8 @@ pub(super) fn on_feature_level_raised(
     publish_map(txn, &old_map, map)
 }
 
-/// Sets the number of node losses that stripes must survive, which determines how many shards new
-/// stripes have. The balancer then rearranges the placement groups to match.
+/// Sets the number of node losses that stripes must survive. This number determines how many shards
+/// new stripes have. The balancer later rearranges the placement groups to match.
 pub(super) fn set_node_losses(
     txn: &mut ClusterTxn<'_>,
     node_losses: u8,

@@ -1,5 +1,5 @@
-//! State machine of the cluster configuration group (group 0): cluster identity, map, buckets,
-//! users and leases.
+//! State machine of the cluster configuration group (group 0). It holds the cluster's identity, the
+//! cluster map, buckets, users and the gateways' leases.
 //!
 //! A change that affects the other metadata groups appends *fences*: consecutively numbered records
 //! that each of those groups commits in order. The server withholds the reply until every group has
@@ -84,8 +84,8 @@ pub fn apply_cluster_command(
     let reply = txn.apply_command(command)?;
     if reply.is_err() {
         // A rejection may be caused by an earlier change that has not reached every group yet.
-        // Withhold the rejection until all groups have that change, so that the caller can rely on
-        // it.
+        // Withhold the rejection until all groups have that change, so that the caller can assume
+        // that the change is in effect.
         txn.wait_for_all_fences();
     }
     let outcome = ClusterOutcome {
@@ -115,8 +115,8 @@ pub struct ClusterOverview {
     pub last_fence_number: u64,
     /// The number of the last fence that each object metadata group (1..n) has committed.
     pub committed_fences: Vec<(MetaGroupId, u64)>,
-    /// A random id that changes when the metadata is reset or restored, so that storage nodes can
-    /// detect either.
+    /// A random id that changes when the metadata is reset or restored. Storage nodes use it to
+    /// detect those events.
     pub state_mark: Option<StateMark>,
     /// The cluster feature level, which determines the message and storage formats that may be
     /// used.

@@ -19,7 +19,8 @@ pub(super) fn start(
     if let Some(current_move) = &locations.current_move {
         return Ok(Err(ClusterRejection::MoveInProgress(current_move.group)));
     }
-    // A group cannot move during a split, because the child starts on its parent's replicas.
+    // A group cannot move during a split, because the new group must start on the same replicas as
+    // the group being split.
     if let Some(split) = splitting::load_splits(txn.table)?.current
         && [split.parent, split.child].contains(&group_id)
     {
@@ -46,7 +47,7 @@ pub(super) fn start(
 }
 
 /// Marks the move in progress as cancelled. The move ends the next time that the group's voters are
-/// recorded in its location.
+/// reported (see `record_location`).
 pub(super) fn cancel_move(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let mut locations = load_locations(txn.table)?.unwrap_or_default();
     let Some(current_move) = &mut locations.current_move else {

@@ -1,4 +1,4 @@
-//! Registration and state changes of nodes and their disks.
+//! Registers storage nodes and their disks in the cluster map, and changes their states.
 
 use super::map::{load, publish_map, replan_placement_groups, supports_gradual_moves};
 use super::{ClusterTxn, growth, replaced};
@@ -7,12 +7,13 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
 use tenfour_placement::{Disk, DiskState, Node, NodeState, move_slots_back_to_node};
 use tenfour_types::{DiskId, NodeId};
 
-/// Registers a node and its disks. `disks` holds each disk's id and weight.
+/// Registers a node and its disks.
 ///
 /// A node that is marked out stays out until an operator brings it back. A poisoned (failed) disk
-/// stays poisoned permanently, but the node's other disks are still registered. Once the cluster
-/// has placement groups, a new disk is assigned no shards until it is admitted, unless it replaces
-/// a lost disk.
+/// stays poisoned permanently, but the node's other disks are still registered.
+///
+/// Once the cluster has placement groups, a new disk is held: it is assigned no shards until it is
+/// admitted. A disk that replaces a lost disk is an exception.
 pub(super) fn register(
     txn: &mut ClusterTxn<'_>,
     node_id: NodeId,

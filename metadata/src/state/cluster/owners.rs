@@ -1,5 +1,5 @@
-//! Tracks each owner's bucket count and total size of bucket settings, in order to enforce the
-//! per-owner limits. These totals are maintained from feature level
+//! Tracks how many buckets each user owns, and the total size of those buckets' settings. The
+//! totals are used to enforce the per-owner limits. They are maintained from feature level
 //! [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on.
 
 use super::ClusterTxn;
@@ -43,9 +43,9 @@ pub(super) fn load_owner_usage(
     .unwrap_or_default())
 }
 
-/// Checks a change of one bucket's usage from `old_usage` to `new_usage`. Rejects it if it would
-/// raise the total size of the owner's bucket settings above the limit. Does not check the bucket
-/// count.
+/// Checks whether one bucket's usage may change from `old_usage` to `new_usage`. The change is
+/// rejected if it would raise the total size of the owner's bucket settings above the limit. The
+/// bucket count is not checked.
 pub(super) fn check_settings_limit(
     table: &dyn Table,
     owner_access_key: &str,
@@ -76,7 +76,7 @@ pub(super) fn check_settings_limit(
     })
 }
 
-/// Records that the usage of one bucket of `owner_access_key` changed from `old_usage` to `new_usage`.
+/// Updates the owner's totals after one bucket's usage has changed from `old_usage` to `new_usage`.
 pub(super) fn update_owner_usage(
     txn: &mut ClusterTxn<'_>,
     owner_access_key: &str,

@@ -14,9 +14,9 @@ use tenfour_types::{DiskId, NodeId};
 /// The lowest automatically assigned disk id. Lower ids are reserved for operators to configure.
 pub(super) const FIRST_REPLACEMENT_DISK_ID: DiskId = DiskId(1_000_000);
 
-/// Returns the id for the replacement of a lost disk, allocating one if needed. The disk may
-/// already have been replaced, even several times. The returned id then replaces the newest disk in
-/// that chain.
+/// Returns the id for the replacement of a lost disk, allocating one if needed. If the disk has
+/// already been replaced, possibly several times, the returned id is for a disk that replaces the
+/// latest replacement.
 pub(super) fn assign_replacement_id(
     txn: &mut ClusterTxn<'_>,
     node: NodeId,

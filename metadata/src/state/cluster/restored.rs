@@ -4,8 +4,10 @@
 //! The cluster kept running after the restored state was saved. It created leases, epochs, config
 //! versions and disks that the restored state lacks. Their ids still appear in shard records on the
 //! data disks, and possibly in running processes. All counters therefore skip far past any value
-//! that may have been used, and all leases are ended. Group 0 forwards these changes to the other
-//! metadata groups like any others (as fences), so those groups need no special handling.
+//! that may have been used, and all leases are ended.
+//!
+//! The other metadata groups need no special handling. Group 0 forwards these changes to them as
+//! fences (ordered changes), as it does in normal operation.
 
 use super::{
     ClusterTxn, backups, for_each_row, last_scrub_request, locations, map, parse_key_number,
@@ -19,8 +21,8 @@ use tenfour_metadata_client::api::backup::BackupInfo;
 use tenfour_metadata_client::backup::UsedIds;
 use tenfour_types::{DiskId, Epoch, LeaseId, NodeId};
 
-/// Amount by which counters skip ahead: far more config versions, epochs or buckets than can have
-/// been created since the backup.
+/// Amount by which counters skip ahead. It far exceeds the number of config versions, epochs or
+/// buckets that can have been created since the backup.
 const ID_GAP: u64 = 1 << 32;
 /// Upper bound on the ids allocated per second. A restore raises every counter except the backup
 /// number to at least the Unix time multiplied by this rate. If the same state is restored twice,
@@ -65,9 +67,9 @@ pub fn prepare_restored_state(
         &stored_backups.last_started_number,
     )?;
 
-    // Remove the state mark (a random id that identifies this instance of the metadata), so that
-    // storage nodes detect the restore. They then delete no shards on the basis of the restored
-    // metadata until an operator confirms that it is correct.
+    // Remove the state mark, a random id that identifies this instance of the metadata, so that
+    // storage nodes detect the restore. They then stop deleting shards until an operator confirms
+    // that the restored metadata is correct.
     table.remove(Space::State, &keys::state(tag::STATE_MARK));
     let mut txn = ClusterTxn::load(table)?;
     let mut lease_ids = Vec::new();
@@ -78,8 +80,8 @@ pub fn prepare_restored_state(
     for lease_id in lease_ids {
         txn.remove_lease(lease_id)?;
     }
-    // Cancel any metadata group split that is still in its copying phase, because its copies were
-    // lost with the replicas. Ignore a rejection, which only means that there is no such split.
+    // Cancel any metadata group split that is still copying tables, because the copies were lost
+    // with the replicas. Ignore a rejection, which only means that there is no such split.
     let _cancel_reply = splitting::cancel_split(&mut txn)?;
     locations::clear_locations(&mut txn);
     let lease_counter = txn.counters.last_lease_id.max(used_ids.highest_lease_id.0) + LEASE_ID_GAP;
@@ -107,9 +109,9 @@ pub fn prepare_restored_state(
     counters.save(txn.table)
 }
 
-/// Records disk replacements made since the backup. The restored map has the lost disk but not its
-/// replacement. When the replacement registers, the row written here causes the lost disk to be
-/// poisoned (marked as failed) and its shards to be reassigned.
+/// Records the disks that were replaced after the backup. The restored cluster map contains such a
+/// lost disk, but not its replacement. Once the pair is recorded, registering the replacement marks
+/// the lost disk as failed (poisoned) and reassigns its shards.
 ///
 /// A replacement is recorded only if the node has exactly one missing disk and one new disk.
 /// Otherwise the pairing is ambiguous, because a missing disk may just be temporarily absent.

@@ -1,4 +1,5 @@
-//! Bucket settings: one row for each bucket with non-default settings, deleted with the bucket.
+//! Stores bucket settings and the cluster time. A bucket has a settings row only if its settings
+//! differ from the defaults. The row is deleted with the bucket.
 
 use super::ClusterTxn;
 use super::owners::{self, OwnerUsage};
@@ -13,9 +14,9 @@ use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// Maximum total size of all bucket, user and settings rows below feature level 4. At those levels,
-/// the config must fit in one message. This is a backstop: the leader enforces a lower limit, but
-/// its check does not count commands in flight.
+/// Maximum total size of all bucket, user and settings rows while the feature level is below 4. The
+/// whole config must then fit in one message. The leader normally enforces a lower limit, but its
+/// check misses commands in flight, so this limit is the backstop.
 const UNPAGED_CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load_settings(
@@ -163,7 +164,7 @@ pub(super) fn cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::CLUSTER_TIME))?.unwrap_or(0))
 }
 
-/// Advances the cluster time and sends it to every group.
+/// Advances the cluster time and sends it to every other metadata group.
 pub(super) fn set_time(txn: &mut ClusterTxn<'_>, now_ms: u64) -> Result<ClusterReply, TableError> {
     if now_ms > cluster_time_ms(txn.table)? {
         rows::put(

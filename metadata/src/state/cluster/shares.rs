@@ -21,11 +21,11 @@ pub(super) fn distribute_quota(
 ) -> Result<ClusterReply, TableError> {
     let revision_key = keys::state_with_number(tag::QUOTA_SHARES_REVISION, bucket_id.0);
     let stored_revision: u64 = rows::get(txn.table, Space::State, &revision_key)?.unwrap_or(0);
-    // A revision later than the stored one is accepted, because after a restore from a backup the
-    // other groups may be ahead of group 0.
+    // A `base_revision` later than the stored one is accepted, because after a restore from a
+    // backup the other groups may be ahead of group 0.
     //
-    // After a split, every group must get a share. A caller that is unaware of the split would
-    // otherwise leave the new group without a limit.
+    // Once any metadata group has been split, every group must get a share. Otherwise a caller that
+    // is unaware of the split would leave the new group without a limit.
     let (object_group_count, has_any_group_split) = (
         splitting::object_group_count(txn.table)?,
         splitting::any_group_was_split(txn.table)?,

@@ -1,10 +1,10 @@
-//! The assignment of key slots (hash partitions of the object keys) to metadata groups, and the
-//! split in progress.
+//! Stores which metadata group owns each key slot, and the state of the split in progress. A key
+//! slot is a hash partition of the object keys.
 //!
-//! One group (the parent) is split at a time. While the replicas copy the parent, the assignment is
-//! unchanged and the split can be cancelled. A single command then assigns half of the parent's key
-//! slots to the new group (the child). The new assignment takes effect through a fence: a numbered
-//! change that every group commits in order.
+//! One group (the parent) is split at a time. First the replicas copy the parent's tables. During
+//! that phase the key slots keep their owners, and the split can be cancelled. A single command
+//! then assigns half of the parent's key slots to the new group (the child). The new assignment
+//! takes effect through a fence: a numbered change that every group commits in order.
 
 use super::{ClusterIdentity, ClusterTxn, locations};
 use crate::state::keys::{self, tag};
@@ -34,7 +34,8 @@ struct SplitRow {
     child: MetaGroupId,
     /// The key slots that move to the child, sorted.
     moving_key_slots: Vec<u16>,
-    /// Replicas whose copy of the parent group has caught up, and keeps applying the parent's log.
+    /// Replicas whose copy of the parent's tables has caught up with the parent's log. They keep
+    /// applying new entries to the copy.
     replicas_with_copy: BTreeSet<u64>,
     /// Number of the fence that divided the keys between parent and child; `None` until then.
     split_fence_number: Option<u64>,
@@ -66,7 +67,8 @@ pub(super) fn key_slot_owners_and_split_history(
     Ok((group_by_key_slot, split_history))
 }
 
-/// Returns the number of metadata groups other than group 0. They are numbered from 1 without gaps.
+/// Returns the number of metadata groups that hold objects, which is all but group 0. They are
+/// numbered from 1 without gaps.
 pub(super) fn object_group_count(table: &dyn Table) -> Result<u16, TableError> {
     let initial_count =
         ClusterIdentity::load(table)?.map_or(0, |identity| identity.initial_object_group_count);
@@ -206,8 +208,8 @@ fn cancellable_split(
     Ok(current_split(table)?.filter(|row| row.child == child && row.split_fence_number.is_none()))
 }
 
-/// Transfers half of the parent's key slots to the child. Does nothing unless all of the parent's
-/// `voter_ids` have a copy.
+/// Transfers half of the parent's key slots to the child. `voter_ids` are the parent's voters. Does
+/// nothing unless all of them have a copy of the parent's tables.
 pub(super) fn divide_key_slots(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,

@@ -23,8 +23,8 @@ impl ClusterTxn<'_> {
     }
 
     /// Rejects a user whose access key has an invalid length, or whose secret key and display name
-    /// are too large. An existing user that already violates these limits can still be changed, for
-    /// example disabled.
+    /// together are too large. An existing user that already violates these limits can still be
+    /// changed, so that it can be disabled, for example.
     pub(super) fn check_user(
         &self,
         user: &User,

@@ -1,10 +1,11 @@
 //! Clamps the timestamps in commands, which come from the sending gateway's clock.
 //!
-//! Lifecycle and retention periods count from these timestamps, so a gateway with a slow clock
-//! would store objects that appear older than they are. Timestamps are therefore raised to at least
-//! the cluster time that this metadata group last received. Cluster time is the time that a
-//! majority of the storage nodes' clocks have reached. It is set only if some bucket needs it;
-//! while it is unset, timestamps are left unchanged.
+//! Lifecycle and retention periods count from these timestamps. A gateway with a slow clock would
+//! therefore store objects that appear older than they are. To prevent that, each timestamp is
+//! raised to at least the cluster time that this metadata group last received.
+//!
+//! Cluster time is the time that a majority of the storage nodes' clocks have reached. It is set
+//! only if some bucket needs it. While it is unset, timestamps are left unchanged.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;

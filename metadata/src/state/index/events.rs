@@ -1,8 +1,8 @@
-//! Outbox of event notifications. An event is written atomically with the change that causes it, so
-//! a crash cannot lose an event, and events are in commit order.
+//! Outbox of event notifications. An event is written atomically with the change that causes it. A
+//! crash therefore cannot lose an event, and events are in commit order.
 //!
-//! Each notification target (a destination for events) has its own bounded backlog. If the backlog
-//! fills up, new events for that target are dropped and counted; other targets are unaffected.
+//! A notification target is a destination for events. Each target has its own bounded backlog. If
+//! that fills up, new events for the target are dropped and counted. Other targets are unaffected.
 
 use super::ObjectGroupTxn;
 use crate::state::keys::{self, tag};

@@ -1,9 +1,9 @@
-//! Applies fences and watermarks to an object metadata group. Neither ever moves the group's state
-//! backwards.
+//! Applies fences and watermarks to a metadata group that stores objects. Neither ever moves the
+//! group's state backwards.
 //!
-//! A fence is a numbered change from the cluster configuration group (group 0). Each gateway works
-//! under a lease, and its watermark reports which of that lease's commands, stripes and reads have
-//! finished.
+//! A fence is a numbered change that the cluster configuration group (group 0) sends to every other
+//! group. A watermark is a gateway's report of which of its commands, stripe writes and reads have
+//! finished. Each gateway works under a lease, and each lease has one watermark.
 
 use super::release::{advance_release_floor, queue_release};
 use super::{ObjectGroupTxn, dates, load_lease_row, malformed, pins, reject, slots, split, usage};
@@ -15,14 +15,15 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
-/// Command replies are recorded so that retries get the same outcome. This is the maximum number of
-/// replies that one watermark command deletes. The next watermark command deletes the rest.
+/// Maximum number of recorded replies that one watermark command deletes. The next watermark
+/// command deletes the rest. Replies are recorded so that a retried command gets the same outcome.
 const REPLIES_PRUNED_PER_COMMAND_MAX: usize = 8192;
-/// Recorded replies are kept for this many of the most recently ended leases. A stalled gateway
-/// whose lease ended earlier can no longer learn the outcome of its commands.
+/// Number of ended leases whose recorded replies are kept. A stalled gateway whose lease ended
+/// before all of these can no longer learn the outcome of its commands.
 const RETAINED_ENDED_LEASES_MAX: usize = 64;
-/// The moves of placement group slots between disks are kept for this many cluster map epochs. They
-/// are needed to accept commits whose shards were written under an older map.
+/// Number of cluster map epochs whose slot moves are kept. A slot move assigns one shard position
+/// of a placement group to another disk. The moves are needed to accept commits whose shards were
+/// written under an older map.
 const RETAINED_MOVE_EPOCHS_MAX: usize = 256;
 
 /// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
@@ -56,8 +57,8 @@ pub(super) fn apply(
         Fence::Config(config_version) => txn.head.config = txn.head.config.max(*config_version),
         Fence::Epoch(epoch) => txn.head.epoch = txn.head.epoch.max(*epoch),
         Fence::Moves { epoch, moves } => record_slot_moves(txn, fence_number, *epoch, moves)?,
-        // `Fence::KeySlotOwners` carries only the initial assignment of key slots to metadata groups, made
-        // at bootstrap. Later assignments arrive with splits.
+        // `Fence::KeySlotOwners` carries only the initial assignment of key slots (hash partitions
+        // of the object keys) to metadata groups. Later assignments arrive with splits.
         Fence::KeySlotOwners(assignment)
             if slots::last_split_version(txn.table)? == ConfigVersion(0) =>
         {
@@ -261,8 +262,8 @@ fn end_lease(
         .filter_map(|(&lease_id, row)| Some((row.ended_by_fence?, lease_id)))
         .collect();
     ended_leases.sort_unstable();
-    // Only the newest `RETAINED_ENDED_LEASES_MAX` ended leases are kept. One lease has just dropped out of
-    // that set, so queue it for deletion. Earlier calls have queued the older leases.
+    // Only the newest `RETAINED_ENDED_LEASES_MAX` ended leases are kept. Queue the one that has
+    // just dropped out of that set for deletion. Earlier calls have queued the older ones.
     if ended_leases.len() > RETAINED_ENDED_LEASES_MAX {
         let evicted_position = ended_leases.len() - RETAINED_ENDED_LEASES_MAX - 1;
         for &(_, lease_id) in ended_leases

@@ -1,5 +1,5 @@
-//! Commands and queries used while importing a bucket from another store: adding and clearing
-//! [tombstones](super::tombstones), querying the import state of keys, and recording progress. A
+//! Commands and queries for importing a bucket from another S3 store. They add and clear
+//! [tombstones](super::tombstones), report the import state of keys, and record progress. A
 //! tombstone keeps the import from bringing back a key that a client has deleted.
 
 use super::tombstones::{self, ImportTombstone};

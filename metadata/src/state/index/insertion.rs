@@ -1,5 +1,5 @@
 //! Inserts a committed object version into its key's history. A client's write becomes the newest
-//! version. A version copied from another store is inserted in version id order.
+//! version. A version copied from another S3 store is inserted in version id order.
 
 use super::versions::{self, BucketAndKey, FoundVersion, PriorVersions};
 use super::{ObjectGroupTxn, reject, tombstones};
@@ -12,7 +12,8 @@ use tenfour_types::{Attributes, CommandId, Manifest, VersionId};
 pub(super) enum VersionInsertion<'a> {
     /// A client's write, which gets a new version id.
     Newest(&'a NewVersion),
-    /// A version copied from another store, which keeps the version id in these attributes.
+    /// A version copied from another store. It keeps its original version id, which is in the
+    /// attributes.
     Copied(&'a Attributes),
 }
 
@@ -115,8 +116,8 @@ fn insert_in_id_order(
 ) -> Result<(), TableError> {
     match versions::find(txn.table, bucket_and_key, None)? {
         Some(newest_version) if newest_version.row.attributes.id > row.attributes.id => {
-            // If the sender does not know when the copied version became noncurrent, assume the
-            // latest possible time, so that lifecycle rules do not expire it early.
+            // If the command does not say when the copied version became noncurrent, assume the
+            // latest possible time, so that lifecycle rules do not expire the version early.
             if row.attributes.replaced_ms == 0 {
                 row.attributes.replaced_ms = newest_version.row.manifest.modified_ms;
             }

@@ -1,5 +1,5 @@
-//! Progress of a metadata group's lifecycle scan. It is stored in the group, so that another
-//! gateway can resume the scan.
+//! Progress of the scan that applies S3 lifecycle rules to a metadata group's objects. A gateway
+//! runs the scan. The progress is stored in the group, so that another gateway can resume it.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;

@@ -75,7 +75,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
 /// Otherwise it is the key just past the previous page's last entry.
 ///
 /// If `request.after` falls under a common prefix, all keys with that prefix are skipped. They
-/// would only produce that common prefix again, which sorts at or before `request.after`.
+/// would only produce that common prefix, which does not sort after `request.after`.
 fn start_key(request: &ListRequest, delimiter: Option<&str>, row_key_prefix: &[u8]) -> Vec<u8> {
     let Some(start_after) = &request.after else {
         return row_key_prefix.to_vec();

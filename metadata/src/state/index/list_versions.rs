@@ -1,5 +1,5 @@
-//! Lists a page of one group's object versions. Merges current and noncurrent versions in key
-//! order, newest first within a key.
+//! Lists a page of the object versions in one metadata group. Merges current and noncurrent
+//! versions in key order, newest first within a key.
 //!
 //! There is one cursor for current versions and one for noncurrent versions. Each cursor seeks once
 //! per page, and once more per common prefix. The versions under a common prefix are skipped
@@ -21,9 +21,9 @@ use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 /// Size in bytes at which a page is truncated. A limit on the number of entries is not enough,
 /// because object tags can be long.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Initial number of rows to read ahead when listing with a delimiter. It is small, because rows
-/// under a common prefix are discarded. This constant is also the factor by which the readahead
-/// grows after each batch. The readahead is reset at each common prefix.
+/// Number of rows to read ahead at first, when listing with a delimiter. It is small, because rows
+/// under a common prefix are discarded. After each batch, the readahead is multiplied by this same
+/// number. It is reset at each common prefix.
 const INITIAL_READAHEAD: usize = 4;
 
 pub(super) fn list(
@@ -277,9 +277,9 @@ impl<'a> MergingCursor<'a> {
             (None, _) => None,
         };
         let Some(listing_marker_id) = listing_marker_id else {
-            // The listing marker (`request.after`) names a null or imported version that has been
-            // deleted, so its position is unknown. Restart at the key's newest version: duplicates
-            // are better than omissions.
+            // `request.after` names a null or imported version that has since been deleted, so its
+            // position in the listing is unknown. Restart at the key's newest version, because
+            // duplicates are better than omissions.
             self.current_cursor.seek(keys::object(bucket, key));
             self.noncurrent_cursor
                 .seek(keys::noncurrent_of_key(bucket, key));

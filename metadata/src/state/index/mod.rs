@@ -1,27 +1,30 @@
 //! State machine of the object metadata groups: the Raft groups 1..n, which store object metadata.
 //! (Group 0 stores the cluster configuration.)
 //!
-//! Every client command passes the same admission check: the sender's lease must be live, the
-//! command must have no recorded reply, and it must have been authorized against the latest bucket
-//! and user configuration. The command is then run. Its reply is recorded under its id, atomically
-//! with its changes, so that a retry gets the same reply and changes nothing. A sender periodically
-//! publishes a *watermark*, below which all its commands have finished.
+//! Client commands come from gateways, each of which holds a lease. A command is run only if:
+//!
+//! - its sender's lease has not ended;
+//! - no reply is recorded for its id yet;
+//! - it was authorized against the latest bucket and user configuration.
+//!
+//! The reply is recorded under the command's id, atomically with the command's changes. A retry
+//! therefore gets the same reply and changes nothing. Each sender periodically publishes a
+//! *watermark*: a sequence number below which all its commands have finished.
 //!
 //! **Which rejections are recorded.** A rejection is recorded if the same command could succeed
-//! later: a failed precondition, a missing upload, or a bucket that is closed for deletion (it may
-//! be reopened). Otherwise, a delayed duplicate of the command could succeed after the sender was
-//! told that it had failed.
+//! later. Examples are a failed precondition, a missing upload, and a bucket that is closed for
+//! deletion but may be reopened. Without the record, a delayed duplicate of the command could
+//! succeed after the sender was told that it had failed.
 //!
-//! Permanent rejections are not recorded, since a duplicate of the command is always rejected
-//! again: `StaleConfig` (config versions only increase), `LeaseEnded` (an ended lease is never
-//! revived), `BelowWatermark` and `StaleEpoch`. The sender retries such commands under a new id.
-//! `KeyMoved` is not recorded either: the same command is resent to the group that now owns the
-//! key.
+//! Permanent rejections are not recorded, since a duplicate is always rejected again. They are
+//! `StaleConfig` (config versions only increase), `LeaseEnded` (an ended lease is never revived),
+//! `BelowWatermark` and `StaleEpoch`. The sender retries such commands under a new id. `KeyMoved`
+//! is not recorded either, because the same command is resent to the group that now owns the key.
 //!
 //! Internal commands need no recorded reply, because repeating them is harmless:
 //!
 //! - Fences (changes propagated from group 0), watermarks and lifecycle progress only move forward.
-//! - Repair clears shard location overrides by compare-and-swap.
+//! - Repair updates a shard's recorded location by compare-and-swap.
 //! - The backfills of the stripe index and of bucket usage resume from their stored position.
 //! - An event acknowledgement removes the notification events below a given sequence number.
 //! - A change to a replication task names the revision or attempt that it applies to.
@@ -102,7 +105,7 @@ pub fn init_object_group_tables(
 }
 
 /// Applies one command of the log entry at `log_index`. If an entry holds several commands, call
-/// this for each of them, in order, with the same `table` overlay.
+/// this for each of them, in order, with the same `table`.
 pub fn apply_object_group_command(
     table: &mut dyn TableMut,
     log_index: u64,
@@ -181,8 +184,8 @@ pub fn apply_object_group_command(
         IndexCommand::RecordLifecycleProgress(progress) => {
             lifecycle::record_progress(table, progress)
         }
-        // Check the config version, so that a delayed duplicate of this command cannot remove the
-        // deletion tombstones of a later bucket import.
+        // Reject a stale config version. Otherwise a delayed duplicate of this command could clear
+        // the state of a later import into the same bucket.
         IndexCommand::ClearImport { .. } if envelope.config < head.config => {
             Ok(Err(IndexRejection::StaleConfig {
                 current: head.config,
@@ -580,7 +583,7 @@ fn check_bucket_and_key(
     let owns_key = |slots: slots::KeySlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::KeySlotMap::load(txn.table, txn.head.group)?.is_none_or(owns_key) {
         // Older releases cannot decode `KeyMoved`, so return it only after a metadata group has
-        // been split. A split implies that no older release is running.
+        // been split. Splits are possible only once no older release is running.
         let was_split = slots::last_split_version(txn.table)? > ConfigVersion(0);
         let rejection = if was_split {
             IndexRejection::KeyMoved

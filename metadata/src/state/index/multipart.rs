@@ -2,11 +2,11 @@
 //! turns an ordered list of parts into the object.
 //!
 //! After completion, the parts stay in their own table. The object's manifest references each part
-//! by its number and its `version` (the id of the command that stored the part).
+//! by its number and its `version`, which is the id of the command that stored the part.
 //!
 //! A row for the completed upload is kept until the object has been deleted and its data freed. A
-//! repeated completion therefore gets the original reply, even under a new command id (as when a
-//! client retries after a lost response).
+//! client that retries the completion after a lost response therefore gets the original reply, even
+//! under a new command id.
 
 use super::insertion::VersionInsertion;
 use super::object::CurrentObject;

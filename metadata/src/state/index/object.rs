@@ -1,4 +1,6 @@
-//! Atomic PUT and DELETE of objects, with preconditions.
+//! Atomic PUT and DELETE of objects, with preconditions. An object is stored as a manifest, which
+//! lists where its data is. A manifest's `version` is the id of the command that stored it, not an
+//! S3 version id.
 
 use super::insertion::VersionInsertion;
 use super::release::queue_release;
@@ -47,8 +49,8 @@ pub(super) fn put(
         stripes
     )?);
 
-    // Write the new stripe rows before any old data is freed, because freeing it may modify the
-    // same rows.
+    // In both branches below, write the new stripe rows before freeing any old data, because
+    // freeing may modify the same rows.
     let Some(insertion) = insertion else {
         reject!(current_object.check_replaceable(txn)?);
         reject!(usage::check_quota(
@@ -143,8 +145,8 @@ impl CurrentObject {
             })
     }
 
-    /// Rejects an unversioned command if the current version has a non-null version id, or is
-    /// protected by Object Lock. The command would destroy that version.
+    /// Checks that an unversioned write or delete may destroy the current version. It may not if
+    /// that version has a non-null version id, or is protected by Object Lock.
     pub(super) fn check_replaceable(
         &self,
         txn: &ObjectGroupTxn<'_>,

@@ -1,14 +1,14 @@
 //! Reports the state of stripes, so that storage nodes can tell whether their shards are still
 //! needed.
 //!
-//! A stripe id contains a metadata group, the lease of the gateway that wrote the stripe, and a
-//! per-lease `counter`. The gateway publishes a *watermark*: it will commit no more stripes with a
-//! lower counter.
+//! A stripe id consists of a metadata group, the lease of the gateway that wrote the stripe, and a
+//! per-lease `counter`. The gateway periodically publishes a *watermark*. It promises to commit no
+//! more stripes whose `counter` is below that watermark.
 //!
 //! Invariant: [`StripeState::Garbage`] is final. A stripe is reported as garbage only if it has no
-//! row and can never be committed: its lease has ended, or its `counter` is below the watermark
-//! (see `stripes::validate_stripes`). A stripe is never reported as garbage if its id names an
-//! unrelated metadata group, or a lease newer than any that this group knows.
+//! row and can never be committed. That is the case if its lease has ended, or if its `counter` is
+//! below the watermark (see `stripes::validate_stripes`). A stripe is never reported as garbage if
+//! its id names an unrelated metadata group, or a lease newer than any that this group knows.
 //!
 //! After a metadata group is split, each resulting group reports only on its own object keys. A
 //! stripe is then garbage only if its original group and all of that group's descendants report it

@@ -1,20 +1,19 @@
 //! Shard location overrides. A placement group has one *slot* per shard index, and assigns a disk
 //! to each slot. That disk is the shard's *home*. If the shard is stored on another disk, an
-//! override records that disk. This module lists the stripes that have overrides, and clears an
-//! override once repair has moved the shard home.
+//! override in the stripe's row records that disk. This module lists the stripes that have
+//! overrides, and clears an override once repair has moved the shard home.
 //!
 //! Invariant: a stripe has an index entry (`keys::overridden`) if and only if it has overrides, so
-//! these few stripes can be found without a full scan. (A stripe row written by an older release
-//! has no such entry until the row next changes.)
+//! these few stripes can be found without a full scan. As an exception, a stripe row written by an
+//! older release gets its entry only when the row next changes.
 //!
-//! An override is cleared by compare-and-swap, under two conditions. First, the override must still
-//! be the one that repair saw. Second, the shard's slot must not have been reassigned since the
-//! cluster map epoch in the command. The shard's home is then still the disk on which repair stored
-//! it.
+//! An override is cleared only under two conditions. First, it must still be the one that repair
+//! saw. Second, the shard's slot must not have been reassigned since the cluster map epoch that
+//! repair used. The shard's home is then still the disk on which repair stored it.
 //!
-//! If the slot has been reassigned, the override stays. A later repair moves the shard to its new
-//! home. That repair starts only after this metadata group has committed the reassignment, so it
-//! will still find the override.
+//! If the slot has been reassigned, the override stays, and a later repair moves the shard to its
+//! new home. That repair starts only after this metadata group has committed the reassignment, so
+//! it will still find the override.
 
 use super::{ObjectGroupTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -25,7 +24,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 
-/// Clears the overrides of shards that are now on their home disk.
+/// Clears the overrides of shards that are now on their home disk. `epoch` is the cluster map epoch
+/// that repair used.
 pub(super) fn clear(
     txn: &mut ObjectGroupTxn<'_>,
     epoch: Epoch,

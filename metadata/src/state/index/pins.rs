@@ -1,10 +1,12 @@
-//! Pins. A pin keeps an overwritten or deleted (*replaced*) object version readable for an open
-//! object handle. Without a pin, the version is freed once the *release floor*, a log index,
-//! reaches the index at which the version was replaced.
+//! Pins keep overwritten or deleted (*replaced*) object versions readable for open object handles.
+//!
+//! A replaced version waits in the release queue until it can be freed. Without a pin, it is freed
+//! once the *release floor* reaches the log index at which the version was replaced. The release
+//! floor is the log index up to which no reader needs replaced data.
 //!
 //! The first pin sets the version's `replaced_at_index` to [`PINNED_LOG_INDEX`], so the release
-//! queue (the queue of data to free) skips the version. When the last pin is removed, the version
-//! is queued again as if it had just been replaced.
+//! queue skips the version. When the last pin is removed, the version is queued again as if it had
+//! just been replaced.
 //!
 //! A pin's id is the id of the command that added it. The pin is removed when the lease of the
 //! gateway that sent this command ends.
@@ -68,8 +70,8 @@ pub(super) fn any_pins_exist(table: &dyn Table) -> Result<bool, TableError> {
 
 /// Removes the pins whose lease has ended, and those whose object key now belongs to another
 /// metadata group after a split. Examines up to `row_budget` pins, beginning at the row key
-/// `start_key`. Returns the row key at which to continue, or `None` if no pins remain to be
-/// examined.
+/// `start_key`, and deducts them from the budget. Returns the row key at which to continue, or
+/// `None` if all pins have been examined.
 pub(super) fn remove_stale(
     txn: &mut ObjectGroupTxn<'_>,
     start_key: &[u8],
@@ -123,8 +125,8 @@ fn remove_pin(
     };
     let log_index = txn.log_index;
     set_replaced_at_index(txn, manifest_version, row, log_index)?;
-    // Write the queue row directly. Do not call `queue_release`: it also frees queued items, and
-    // this function may itself be running as part of freeing one.
+    // Write the queue row directly, because `queue_release` also frees queued items, and this
+    // function may be running as part of freeing one.
     let queue_row = ReleaseQueueRow {
         item: ReleaseItem::Version(manifest_version),
         freed_count: 0,

@@ -1,5 +1,9 @@
 //! Read-only queries of the object metadata groups (Raft groups 1..n). Every response has a row
 //! limit, which also bounds its size in bytes.
+//!
+//! An object's manifest lists the extents that hold its data. An extent is a byte range of one
+//! stripe. Queries return each extent as a *segment*, which adds its offset in the object and the
+//! stripe's row.
 
 use super::{
     dates, events, import, lifecycle, list, list_versions, outcome, overrides, release, repack,
@@ -376,8 +380,9 @@ fn part_view(
     })
 }
 
-/// Finds a manifest by the id of the command that created it. The manifest may belong to the
-/// current version, a noncurrent version, or a replaced version that is still readable.
+/// Finds a manifest by its `version` field, which is the id of the command that created it. The
+/// manifest may belong to the current version or a noncurrent one. It may also belong to an
+/// overwritten or deleted version that has not been freed yet.
 fn find_manifest(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
@@ -386,8 +391,8 @@ fn find_manifest(
 ) -> Result<Option<Manifest>, TableError> {
     let current_row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
     let find_noncurrent = || match version_id {
-        // The query has no version id, so the read started before versioning was enabled on the
-        // bucket. The version being read is therefore the null version.
+        // A query without a version id comes from a read that started before versioning was enabled
+        // on the bucket. Such a read is for the null version.
         None => {
             let null_version = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
             Ok(null_version.map(|found_version| found_version.row))
@@ -457,8 +462,7 @@ pub(super) fn load_part_row(
         })
 }
 
-/// Returns up to `SEGMENTS_MAX` segments that overlap a byte range of the object. A segment is a
-/// contiguous range of the object that is stored in one stripe.
+/// Returns up to `SEGMENTS_MAX` segments that overlap a byte range of the object.
 fn segments_in_range(
     table: &dyn Table,
     manifest: &Manifest,

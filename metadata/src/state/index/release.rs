@@ -1,11 +1,12 @@
-//! Deferred release of overwritten and deleted (*replaced*) data. Data that was replaced at a log
-//! index stays readable until all gateways have finished the reads that they started before that
-//! index. The data's part rows and stripe space are then freed. Each gateway holds a lease, and
-//! reports the progress of its reads in *watermark* commands.
+//! Deferred release of overwritten and deleted (*replaced*) data. Data that was replaced at some
+//! log index stays readable until all gateways have finished the reads that they started before
+//! that index. Until then it waits as an *item* in the release queue. Its part rows and its space
+//! in stripes are then freed. Each gateway holds a lease, and reports the progress of its reads in
+//! *watermark* commands.
 //!
-//! Each command does a bounded amount of this work, and later commands continue it. Whenever a
-//! command queues an item for release, it also frees a few rows of older items: slightly more rows
-//! than a typical item has. Thus the queue cannot grow without bound between watermark commands.
+//! Each command frees a bounded number of rows, and later commands continue the work. A command
+//! that queues an item also frees a few rows of older items. That number is slightly larger than a
+//! typical item, so the queue cannot grow without bound between watermark commands.
 
 use super::{ObjectGroupTxn, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -15,8 +16,8 @@ use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
 /// Maximum number of rows freed by each watermark command, and by each fence (a change propagated
-/// from the cluster configuration group). A multipart part is always freed as a whole, which may
-/// exceed this limit.
+/// from the cluster configuration group). The limit may be exceeded, because a part of a multipart
+/// upload is always freed as a whole.
 const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Maximum number of rows freed each time a command queues an item for release.
 const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
@@ -42,8 +43,8 @@ pub(super) fn queue_release(
     free_releasable(txn, ROWS_FREED_PER_QUEUED_ITEM)
 }
 
-/// Recomputes the release floor (the log index up to which replaced data may be freed), and frees a
-/// batch of rows. Called after every fence and watermark command.
+/// Recomputes the release floor, and frees a batch of rows. The release floor is the log index up
+/// to which replaced data may be freed. Called after every fence and watermark command.
 pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
     let leases = rows::load_lease_rows(txn.table)?;
     let live_leases = leases
@@ -173,8 +174,8 @@ fn free_version(
     else {
         return Ok(None);
     };
-    // The version was pinned by an open object handle after it was queued, so drop it from the
-    // queue. Removing its last pin queues it again.
+    // An open object handle pinned the version after it was queued. Drop the version from the queue
+    // without freeing it. It is queued again when its last pin is removed.
     if replaced_at_index > txn.head.release_floor {
         *row_budget = row_budget.saturating_sub(1);
         return Ok(None);

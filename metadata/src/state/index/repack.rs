@@ -1,6 +1,6 @@
-//! Repacking of small objects: finds objects that would be stored more efficiently in a stripe
-//! shared with other objects, and switches their manifests to the rewritten data. Clients see no
-//! change.
+//! Repacking of small objects. Finds objects that would be stored more efficiently in a stripe
+//! shared with other objects. Once such an object has been rewritten, switches the object's
+//! metadata to the new copy. Clients see no change.
 
 use super::release::queue_release;
 use super::versions::{self, FoundVersion};
@@ -42,8 +42,8 @@ pub(super) fn find_candidates(
             return Ok(ScanControl::Stop);
         }
         (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
-        // Some rows hold no version and only point to a key's null version. `parse_version` below
-        // skips them.
+        // Some rows only point to a key's null version, and hold no version themselves.
+        // `parse_version` below skips them.
         let is_owned = key_ownership
             .as_ref()
             .is_none_or(|key_ownership| key_ownership.owns_object_row(row_key));
@@ -91,18 +91,18 @@ pub(super) fn find_candidates(
 /// Whether the object spans too many shards, or uses too much disk space. The stripe's disk space
 /// is divided among its live objects, in proportion to their sizes.
 ///
-/// The shard count and the disk space are computed as if the stripe had the full 10+4 shards, even
-/// if it is shortened (has fewer shards). There are two reasons. First, an object that is alone in
-/// a shortened stripe wastes less space, but is still worth repacking. Second, repacking cannot
-/// reduce the higher parity overhead of a small cluster's stripes.
+/// A stripe may have fewer than the full 10+4 shards (a shortened stripe). Both figures are still
+/// computed as if it had 10+4, for two reasons. First, an object that is alone in a shortened
+/// stripe wastes less space, but is still worth repacking. Second, repacking cannot reduce the
+/// higher parity overhead of a small cluster's stripes.
 fn is_poorly_packed(
     Extent { offset, bytes, .. }: &Extent,
     row: &StripeRow,
     object_bytes_max: u32,
 ) -> bool {
     let data_bytes = row.data_bytes as usize;
-    // If the stripe's actual shard size is at least `object_bytes_max`, use it instead of the 10+4
-    // shard size: repacking could not make the object span fewer shards.
+    // Use the stripe's actual shard size if it is at least `object_bytes_max`. Repacking could not
+    // make an object in such a stripe span fewer shards.
     let shard_bytes = match row.shard_bytes() {
         shard_bytes if shard_bytes >= object_bytes_max as usize => shard_bytes,
         _ => Shape::FULL.shard_bytes(data_bytes),

@@ -2,9 +2,11 @@
 //! needs replicating. The queue has no size limit, so nothing is lost however long the destination
 //! is unavailable.
 //!
-//! Each queued version has one *task*, which a replication worker claims and then completes or
-//! fails. A bucket's *backlog* row holds its task counts, its last error and the progress of its
-//! scan for existing versions.
+//! Each queued version has one *task*. A replication worker claims the task, and then reports it as
+//! completed or failed. The task's *revision* changes whenever the version is queued again.
+//!
+//! Each bucket has a *backlog* row. It holds the bucket's task counts, its last error, and the
+//! progress of the scan that queues the bucket's existing versions.
 //!
 //! Invariant: a version has a pending or failed task if and only if its manifest has the
 //! replication status `PENDING` or `FAILED`. A version without a replication status has no rows in
@@ -26,7 +28,7 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{BucketId, ConfigVersion, ObjectKey, VersionId, VersionRef};
 
-/// Number of versions that one command scans or discards.
+/// Maximum number of versions that one command scans, or whose tasks it discards.
 const VERSIONS_PER_COMMAND_MAX: usize = 512;
 /// Maximum length of a stored error message, in characters.
 const ERROR_CHARS_MAX: usize = 300;
@@ -98,8 +100,7 @@ fn change_task(
             attempt,
         } => {
             let is_current_revision = revision.as_ref().is_none_or(is_pending_at_revision);
-            // Also accept a retransmitted claim. In that case, `task.attempt` already equals the
-            // attempt in this claim.
+            // Also accept a retry of a claim that has already succeeded.
             let can_claim = |task: &Task| {
                 (is_current_revision && task.attempt == *expected)
                     || task.attempt.as_ref() == Some(attempt)
@@ -157,9 +158,11 @@ fn change_task(
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Queues the next batch of existing versions. This includes versions that were already replicated,
-/// since the destination may have lost them. Scans in version listing order, so a version keeps its
-/// position if it becomes current or noncurrent during the scan.
+/// Queues the next batch of the bucket's existing versions. This includes versions that were
+/// already replicated, since the destination may have lost them.
+///
+/// The scan follows the order of a version listing. A version's position in that order does not
+/// change if it becomes current or noncurrent during the scan.
 fn enqueue_existing_versions_batch(
     txn: &mut ObjectGroupTxn<'_>,
     bucket: BucketId,
@@ -246,8 +249,8 @@ fn cancel_task(
     else {
         return Ok(());
     };
-    // If the destination already has a copy, mark the version as completed, so that a later
-    // replication configuration does not create a duplicate.
+    // If the destination already has a copy, mark the version as completed. Otherwise it could be
+    // sent again under a later replication configuration, which would create a duplicate.
     if queue::destination_version_id(txn.table, task_id)?.is_some() {
         ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
     } else {

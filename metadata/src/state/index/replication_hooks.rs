@@ -9,7 +9,7 @@ use crate::table::TableError;
 use tenfour_metadata_client::api::index::replication::{ReplicationStatus, Task, TaskState};
 use tenfour_types::{BucketId, Manifest, ObjectKey, VersionId};
 
-/// Queues a new version if the gateway has marked it as pending.
+/// Queues a new version if the gateway has set its replication status to pending.
 pub(super) fn on_version_added(
     txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
@@ -29,9 +29,9 @@ pub(super) fn on_attributes_changed(
     bucket_and_key: (BucketId, &ObjectKey),
     row: &mut VersionRow,
 ) -> Result<(), TableError> {
-    // A version that was received by replication is queued only if this bucket replicates too, as
-    // it may after a failover. Every replication configuration starts a scan, so such a bucket has
-    // a nonzero `scan_id`.
+    // A version that was received by replication is queued only if this bucket also replicates to a
+    // destination, as it may after a failover. A nonzero `scan_id` identifies such a bucket,
+    // because every replication configuration starts a scan of the existing versions.
     let is_replicated = is_replication_source(&row.manifest)
         || (is_replica(&row.manifest)
             && queue::load_backlog(txn.table, bucket_and_key.0)?.scan_id != 0);
@@ -42,16 +42,15 @@ pub(super) fn on_attributes_changed(
     enqueue_version(txn, bucket_and_key, row, now_ms)
 }
 
-/// Approximates the time of the current change: returns the later of the version's modification
-/// time and the cluster time (the clock stored in the replicated state). The cluster time lags by
+/// Approximates the time of the current change. Returns the later of the version's modification
+/// time and the cluster time, which is the clock stored in the Raft state. The cluster time lags by
 /// up to half a minute, so for a new version the result is its modification time.
 fn change_time_ms(txn: &ObjectGroupTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
     Ok(load_cluster_time_ms(txn.table)?.max(row.manifest.modified_ms))
 }
 
-/// Removes a version's replication task, and the stored id that the destination assigned to the
-/// version. Called when the version is deleted, or when a split has moved it to another metadata
-/// group.
+/// Removes a version's replication task, and the record of its version id at the destination.
+/// Called when the version is deleted, or when a split has moved it to another metadata group.
 pub(super) fn on_version_removed(
     txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &str),
@@ -86,8 +85,10 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
 }
 
 /// Queues a version as pending, with the current log index as the task's revision. If the version
-/// already has a task, the new task keeps its original queueing time and its `attempt` (a worker's
-/// claim on it). Updates the replication status in `row`; the caller must write `row` to the table.
+/// already has a task, the new task inherits that task's queueing time and any worker's claim on it
+/// (`attempt`).
+///
+/// Updates the replication status in `row`. The caller must write `row` to the table.
 pub(super) fn enqueue_version(
     txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),

@@ -1,6 +1,9 @@
-//! The rows of the bucket replication queue: one task per queued object version, an index of tasks
-//! by age, the version ids assigned by the destination, and each bucket's backlog (its task
-//! counts).
+//! The rows of the bucket replication queue:
+//!
+//! - one task per queued object version;
+//! - an index of the pending tasks by age;
+//! - the version ids that the destination assigned;
+//! - one backlog per bucket, which holds the bucket's task counts.
 
 use crate::state::index::slots;
 use crate::state::keys::{self, tag};
@@ -194,8 +197,8 @@ pub(super) fn set_destination_version_id(
     let row_key = task_id.destination_version_id_row_key();
     match new_id {
         Some(new_id) => rows::put(table, Space::State, row_key, new_id)?,
-        // Remove the row only if it exists. Otherwise, every version that keeps its id at the
-        // destination would leave a deletion tombstone in the LSM tree.
+        // Remove the row only if it exists. A version that keeps its id at the destination has no
+        // such row, and removing it anyway would leave a tombstone in the LSM tree.
         None if destination_version_id(table, task_id)?.is_some() => {
             table.remove(Space::State, &row_key);
         }
@@ -348,11 +351,13 @@ pub(super) fn list_tasks(
     })
 }
 
-/// Returns a page of pending tasks, each with its pagination cursor (a row key of the age index).
+/// Returns a page of pending tasks, each with its pagination cursor, which is a row key of the age
+/// index.
 ///
-/// An age index entry selects only the object key, not the version. For each entry, the page gets
-/// that key's oldest pending version that is not yet in the page. Versions must be sent oldest
-/// first, because a destination that assigns its own ids orders them by arrival.
+/// An object's versions must be sent oldest first, because a destination that assigns its own
+/// version ids orders them by arrival. An entry of the age index is therefore used only to select
+/// an object key. The page then gets that key's oldest pending version that it does not contain
+/// yet.
 fn pending_tasks(
     table: &dyn Table,
     bucket: BucketId,

@@ -1,9 +1,8 @@
-//! Adjusts a metadata group that was restored from a backup, so that its rows point to where the
-//! shards actually are.
+//! Helpers for reconciling a restored metadata group with the shards on the disks.
 //!
-//! Shards that moved after the backup are not where the restored cluster map expects them. Also, a
-//! shard on disk may belong to a stripe that has no row. Such a stripe was either written after the
-//! backup or freed before it, and the two cases must be told apart.
+//! Shards that moved after the backup are not where the restored cluster map expects them, so their
+//! locations must be corrected. A shard may also belong to a stripe that has no row. Such a stripe
+//! was either written after the backup or freed before it, and the two cases must be told apart.
 
 use super::outcome::state_without_row;
 use super::secondary_index;

@@ -1,5 +1,5 @@
-//! Points an object version, or one of its parts, at a copy of its data in stripes with fewer data
-//! shards. Clients see no change.
+//! Restriping: points an object version, or one of its parts, at a copy of its data. The copy is in
+//! stripes with fewer data shards. Clients see no change.
 
 use super::query::load_part_row;
 use super::release::queue_release;
@@ -22,8 +22,8 @@ pub(super) fn switch_to_restriped_copy(
     copy: &RestripedCopy,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
-    // An unchanged `manifest.version` guarantees the same data and the same encryption key, even if
-    // the data has moved to other stripes in the meantime.
+    // `manifest.version` is the id of the command that stored the data. If it is unchanged, so are
+    // the data and its encryption key, even if the data has since moved to other stripes.
     let is_source_of_copy = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == copy.source && !row.attributes.is_marker
     };

@@ -17,13 +17,13 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 
-/// Lower bound on the per-selector entry limit in the first pass of `scan_index_page`. With many
-/// selectors, a few entries from each are enough to fill a page.
+/// Minimum number of entries that the first pass of `scan_index_page` may read per selector. With
+/// many selectors, a few entries from each are enough to fill a page.
 const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 
 /// Returns the selectors under which a stripe row is indexed. One is its placement group. Each
-/// override (a shard that is not on its assigned disk) adds two more: the shard's slot in the
-/// placement group, and the disk that holds the shard.
+/// override, which records a shard that is not on its assigned disk, adds two more. They are the
+/// shard's position (slot) in the placement group, and the disk that holds the shard.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
     let override_selectors = overrides.flat_map(|shard_override| {
@@ -40,8 +40,8 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     selectors
 }
 
-/// Returns the backfill progress: `None` if not started, `Some(None)` if complete, otherwise the
-/// last stripe indexed.
+/// Returns how far the index has been built: `None` if building has not started, `Some(None)` if it
+/// is complete, and otherwise the last stripe indexed.
 fn backfill_progress(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
     rows::get(
         table,
@@ -232,8 +232,8 @@ fn scan_index_page(
 }
 
 /// Scans at most `per_selector_limit` entries per selector. If a selector has more entries than
-/// that, the page ends at its last scanned stripe id. If several do, it ends at the lowest such id.
-/// The page is thus complete up to its end.
+/// that, the page is cut off at the last stripe id scanned for that selector. The lowest such
+/// cutoff applies, so the page misses no entry before its end.
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],

@@ -1,10 +1,10 @@
-//! Counts the stripe rows of each shape (number of data and parity shards). In a small cluster, a
-//! stripe with too many data shards cannot survive the loss of a node. The counts show without a
-//! scan whether such stripes exist.
+//! Counts the stripe rows of each shape. A stripe's shape is its number of data and parity shards.
+//! In a small cluster, a stripe with too many data shards cannot survive the loss of a node. The
+//! counts show whether such stripes exist, without a scan.
 //!
-//! Invariant: the counts cover exactly the rows up to `ShapeCounter::last_counted_id`, or all rows once
-//! counting is complete. Nothing is stored before the first `CountShapes` command. That command is
-//! never sent in large clusters.
+//! Invariant: the counts cover exactly the rows up to `ShapeCounter::last_counted_id`, or all rows
+//! once counting is complete. Nothing is stored before the first `CountShapes` command. That
+//! command is never sent in large clusters.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;

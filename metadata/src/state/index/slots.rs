@@ -105,7 +105,7 @@ pub(super) fn ancestor_groups(table: &dyn Table) -> Result<Vec<MetaGroupId>, Tab
 pub(super) struct LeavingKeys {
     /// The group that will own the keys.
     pub(super) child: MetaGroupId,
-    /// Sorted.
+    /// The key slots that move, sorted.
     pub(super) key_slots: Vec<u16>,
 }
 

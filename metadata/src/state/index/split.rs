@@ -1,11 +1,12 @@
-//! Metadata group splits: half of the parent group's keys move to a new child group. Both groups
-//! start with all rows that the parent had at the time of the split.
+//! Metadata group splits: half of the parent group's keys move to a new child group. Keys move in
+//! units of key slots, which are hash partitions of the object keys. Both groups start with all
+//! rows that the parent had at the time of the split.
 //!
 //! The split takes effect at [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split),
 //! an entry in the parent's Raft log. Every replica makes a copy of the parent's tables, and
-//! applies the parent's log entries to the copy up to that entry. [`convert_to_child_tables`] then
-//! turns the copy into the child's tables. Afterwards each group trims (removes) the rows of the
-//! other group's keys.
+//! applies the parent's log to the copy up to that entry. [`convert_to_child_tables`] then turns
+//! the copy into the child's tables. Afterwards each group trims (removes) the rows of the other
+//! group's keys.
 //!
 //! A stripe may hold objects of both groups. Both groups then have a row for that stripe. The
 //! stripe keeps its id, which names the parent group. A shard is garbage only when neither group
@@ -37,7 +38,7 @@ enum TrimProgress {
     Uploads(Vec<u8>),
 }
 
-/// Records which keys will leave the parent, and starts counting their usage per bucket.
+/// Records which keys will leave the parent, and starts counting their storage usage per bucket.
 pub(super) fn start(
     txn: &mut ObjectGroupTxn<'_>,
     parent_id: MetaGroupId,
@@ -115,7 +116,8 @@ pub(super) fn apply_split(
     } else {
         leaving::restart_usage_backfill(txn.table)?;
         if always_divides_shares {
-            // All usage counts are zero now, so each group gets half of every share.
+            // All usage counts are zero now, so the parent and the child each get half of the
+            // parent's share of every bucket quota.
             leaving::split_usage(txn.table)?;
         }
     }

@@ -1,5 +1,6 @@
 //! The stripe table. A row is created by the first commit that references the stripe, and removed
-//! with the last reference.
+//! with the last reference. A reference is an extent: a byte range of the stripe that holds object
+//! data.
 //!
 //! Invariant: a row's `live_bytes` is the total length of all extents that reference it. These
 //! extents belong to objects, to parts, and to overwritten or deleted versions that are not yet
@@ -9,8 +10,8 @@
 //! **Late commits.** A gateway may have written a commit's shards under a cluster map that is older
 //! than the one this metadata group has applied. Since then, a slot (shard position) of the
 //! stripe's placement group may have moved to another disk. Repair of that slot may even have
-//! finished, without copying the new shard. Such a shard therefore gets an *override*: a note in
-//! the row of the disk that it was written to.
+//! finished, without copying the new shard. The stripe's row therefore gets an *override*, which
+//! records the disk that the shard was written to.
 //!
 //! The cluster configuration group sends each map epoch's slot moves to this group. This group
 //! keeps the moves of the last `RETAINED_MOVE_EPOCHS_MAX` epochs that had any, and rejects commits

@@ -1,14 +1,15 @@
-//! Import tombstones. An import copies a bucket from another S3 store (the source store).
-//! Tombstones keep a running import from undoing changes that clients have made.
+//! Import tombstones, which keep a running import from undoing changes that clients have made. An
+//! import copies a bucket from another S3 store (the source store).
 //!
 //! While a bucket is being imported, a key that has no versions in this cluster is looked up in the
 //! source store. An active tombstone disables that lookup for one key, so that a deleted key stays
-//! deleted. Tombstones are in the objects table, so they move with their keys when a metadata group
-//! is split.
+//! deleted. Tombstones are stored in the objects table, so they move with their keys when a
+//! metadata group is split.
 //!
-//! Before a change that may be rejected, the gateway adds a deferred tombstone, which has no effect
-//! yet. If the change succeeds, it updates that tombstone in the same commit. A change never
-//! creates a tombstone itself, so buckets without an import get no tombstone rows.
+//! A client's command never creates a tombstone; it only updates an existing one. Buckets without
+//! an import therefore get no tombstone rows. During an import, the gateway first adds a deferred
+//! tombstone, which has no effect, and then sends the command. If the command succeeds, it updates
+//! the tombstone in the same commit.
 
 use crate::state::{keys, rows};
 use crate::table::{Space, Table, TableError, TableMut};
@@ -66,9 +67,9 @@ pub(super) fn has_client_changes(
     Ok(get(table, bucket_and_key)?.is_some_and(|tombstone| tombstone != ImportTombstone::Deferred))
 }
 
-/// Updates the key's tombstone if `command` has deleted a version permanently, or changed the tags
-/// or Object Lock settings of an imported version. Does nothing if the key has no tombstone, or if
-/// its tombstone is already active.
+/// Updates the key's tombstone if `command` has deleted a version permanently. Also updates it if
+/// `command` has changed the tags or Object Lock settings of an imported version. Does nothing if
+/// the key has no tombstone, or if its tombstone is already active.
 pub(super) fn update_after_command(
     table: &mut dyn TableMut,
     command: &IndexCommand,

@@ -1,15 +1,15 @@
-//! Per-bucket usage in this metadata group, maintained incrementally, and the group's share of each
-//! bucket's quota.
+//! Tracks each bucket's usage (objects and bytes) in this metadata group. Also stores the group's
+//! quota share, which is the part of the bucket's quota that this group may use.
 //!
-//! In tables that predate usage counting,
-//! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) commands count the
-//! existing rows in key order: first versions, then unfinished uploads. This is called the
-//! backfill. Nothing is counted before the first such command, because a replica that runs an older
-//! release would not maintain the sums.
+//! Usage is updated with every change. Rows that existed before counting started are added by a
+//! scan (the backfill). Each
+//! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) command scans one
+//! batch in key order: first versions, then unfinished uploads. Nothing is counted before the first
+//! such command, because a replica that runs an older release would not maintain the sums.
 //!
 //! Invariant: a bucket's usage is the sum over the rows that the backfill has covered. A change to
 //! a covered row updates the sum immediately. Any other row is counted when the backfill reaches
-//! it. After a split, a row counts only in the group that owns its key.
+//! it. After a group is split, each row is counted only in the group that owns its key.
 
 pub(super) mod leaving;
 
@@ -66,8 +66,9 @@ fn load_progress_by_tag(
     rows::get(table, Space::State, &keys::state(row_tag))
 }
 
-/// Returns each bucket's usage, from the state rows whose key starts with `row_tag`. The tag selects
-/// either the group's own usage, or the usage of the keys that a split will move to another group.
+/// Returns each bucket's usage, from the state rows whose key starts with `row_tag`. `tag::USAGE`
+/// selects the group's own usage. `tag::LEAVING_USAGE` selects the usage of the keys that a split
+/// will move to another group.
 fn load_all_usage(
     table: &dyn Table,
     row_tag: u8,
@@ -201,8 +202,8 @@ pub(super) fn record_move(
     }
 }
 
-/// Rejects a change that would take the bucket's usage in this group above the group's share of the
-/// bucket's quota. A change that reduces usage is never rejected.
+/// Rejects a change that would take the bucket's usage in this group above the group's quota share.
+/// A change that reduces usage is never rejected.
 pub(super) fn check_quota(
     table: &dyn Table,
     bucket: BucketId,
@@ -234,7 +235,8 @@ pub(super) fn check_quota(
     })
 }
 
-/// Sets the group's share of a bucket's quota.
+/// Stores this group's entry in `shares` as its quota share for the bucket. If there is no such
+/// entry, the group has no limit.
 pub(super) fn set_quota_share(
     txn: &mut ObjectGroupTxn<'_>,
     bucket: BucketId,
@@ -314,7 +316,7 @@ pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<Index
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Whether the group owns the row. If `owned_key_slots` is `None`, the group owns all rows.
+/// Whether the group owns the row. If `key_ownership` is `None`, the group owns all rows.
 fn is_owned(key_ownership: Option<&slots::KeySlotMap>, row: UsageRow<'_>) -> bool {
     key_ownership.is_none_or(|key_ownership| match row {
         UsageRow::Version(key) => key_ownership.owns_object_row(key),
@@ -373,8 +375,8 @@ fn sum_version_usage(
     ))
 }
 
-/// Counts the next batch of uploads. Each upload is counted with all its parts, even if that
-/// exceeds `limit`.
+/// Sums the usage of the next batch of uploads. Each upload and each part counts as one row. An
+/// upload is always counted with all its parts, even if that exceeds `limit`.
 fn sum_upload_usage(
     table: &dyn Table,
     start_key: &[u8],

@@ -7,9 +7,10 @@
 //! Invariant: if an object key has versions but no current object, its newest version is a delete
 //! marker. An object key has at most one null version.
 //!
-//! While the null version is noncurrent, a separate pointer row locates it, because its row key
-//! cannot be derived from the version id `null`. Versions imported from another store keep that
-//! store's (*foreign*) ids. While noncurrent, they have pointer rows for the same reason.
+//! The row key of a noncurrent version is normally derived from its version id. That is impossible
+//! for the null version. It is also impossible for an imported version, which keeps the id that
+//! another S3 store gave it (a *foreign* id). While such a version is noncurrent, a separate
+//! *pointer row* locates it.
 
 use super::conditions::check_precondition;
 use super::dates::load_cluster_time_ms;
@@ -39,7 +40,6 @@ impl VersionRow {
         Usage::object(self.manifest.size)
     }
 
-    /// Returns the version's row key.
     pub(super) fn row_key(&self, (bucket, key): BucketAndKey<'_>, is_current: bool) -> Vec<u8> {
         if is_current {
             keys::object(bucket, key.as_str())
@@ -166,7 +166,8 @@ pub(super) fn find_prior_versions(
     }))
 }
 
-/// Makes `manifest` the current version, and queues its event notification, if any.
+/// Adds the object that `manifest` describes as the key's current version. Queues the event
+/// notification of `new_version`, if it has one.
 pub(super) fn add_object(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
@@ -205,8 +206,8 @@ pub(super) fn add_object(
 }
 
 /// Makes an object or delete marker the newest version of its key. If versioning is not enabled,
-/// the new version replaces the key's null version. Any other previously newest version becomes
-/// noncurrent.
+/// the new version replaces the key's null version. The version that was newest until now becomes
+/// noncurrent, unless it is the one replaced.
 fn add_version(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
@@ -309,8 +310,8 @@ pub(super) fn insert_version_row(
     Ok(())
 }
 
-/// Deletes the current object (in a versioned bucket, by adding a delete marker), or permanently
-/// deletes one version.
+/// Deletes the version `version_ref` permanently. If `version_ref` is `None`, deletes the current
+/// object, which in a versioned bucket means adding a delete marker.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn delete(
     txn: &mut ObjectGroupTxn<'_>,
@@ -703,9 +704,9 @@ fn remove_noncurrent(
     );
 }
 
-/// Queues a removed version's data, to be freed once no reader needs it.
+/// Adds a removed version to the release queue, which frees its data once no reader needs it.
 ///
-/// Call this at most once per command: a second call would use the same row key in the release
+/// Call this at most once per command, because a second call would use the same row key in the
 /// queue. No command removes more than one version.
 pub(super) fn queue_version_release(
     txn: &mut ObjectGroupTxn<'_>,

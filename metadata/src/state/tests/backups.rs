@@ -1,5 +1,8 @@
-//! Tests that backup numbers are never reused, even after a restore, and that incremental backups
-//! are complete.
+//! Tests of metadata backups. Backup numbers must never be reused, even after a restore. A full
+//! backup plus its incremental backups must reproduce the state.
+//!
+//! A *series* is a chain of backups that build on each other. A *fence* is a numbered configuration
+//! change that group 0 propagates to the other metadata groups.
 
 use super::cluster::GroupZero;
 use super::model::{ops, run_ops_against_model};
@@ -281,8 +284,8 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
         .run(finish_backup_command(first_full_backup, 10, true, 0))
         .unwrap();
     let earlier_table = group_0.table.clone();
-    // Go back to the earlier tables, as a restore of the incremental backup would. Those tables do
-    // not list the second full backup, although the incremental backup depends on it.
+    // Go back to the earlier tables, as a restore of `incremental_backup` would. Those tables do
+    // not list the second full backup, although `incremental_backup` depends on it.
     let (second_full_backup, incremental_backup) =
         (group_0.start_backup(true), group_0.start_backup(false));
     group_0.table = earlier_table;
@@ -376,8 +379,8 @@ fn restore_never_reissues_ids() {
         first_restore.0 + 60_000 < second_restore.0 && first_restore.1 + 60_000 < second_restore.1,
         "the second restore should have a much higher epoch and config version: {first_restore:?}, then {second_restore:?}"
     );
-    // If a lost disk was replaced after the backup, the replacement is recognised when it
-    // registers.
+    // Disk 21 was lost after the backup was taken. When its replacement registers, the restored
+    // cluster must mark disk 21 as lost.
     group_0.register(2, &[1_000_003]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert!(map.is_lost(DiskId(21)) && !map.is_lost(DiskId(11)) && !map.is_lost(DiskId(1_000_003)));
@@ -421,7 +424,7 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     for (group, replica) in groups.into_iter().zip(&mut group_replicas) {
         group_0.deliver_pending_fences(group, replica);
     }
-    // The second group receives no further fences (configuration changes propagated from group 0).
+    // Only the first group receives the fences that this registration creates.
     group_0.register(1, &[11]).unwrap();
     group_0.deliver_pending_fences(groups[0], &mut group_replicas[0]);
     let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();

@@ -1,9 +1,12 @@
 //! Scenario tests for the state machine of the metadata groups that store objects (all but group
 //! 0). Each test covers one rule.
 //!
-//! A command id is a gateway's lease and a sequence number. A *watermark* is a gateway's report
-//! that its commands and stripes below given numbers have finished. A *fence* is a numbered
-//! configuration change that group 0 propagates to the other groups.
+//! - A *lease* is a gateway's session. A command id consists of a lease id and a sequence number.
+//! - A *watermark* is a gateway's report that its commands and stripes below given numbers have
+//!   finished.
+//! - A *fence* is a numbered configuration change that group 0 propagates to the other groups.
+//! - A *slot move* reassigns one shard position of a placement group to another disk.
+//! - An *override* records the disk of a shard that is not where the current cluster map puts it.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, SlotMove};
@@ -444,8 +447,8 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
         [(3, 77), (9, 90), (13, 78)],
         "the command's own overrides should be kept"
     );
-    // The metadata group keeps only the most recent moves of placement group slots. A commit whose
-    // map epoch predates them is rejected, and the reply is not recorded.
+    // The metadata group keeps the slot moves of recent epochs only. It rejects a commit that is
+    // based on an older epoch, and does not record the reply.
     for epoch in 10..10 + 256 {
         apply_moves(&mut replica, epoch, vec![slot_move(7, 0, 1, 2)]);
     }

@@ -1,5 +1,6 @@
-//! Tests of group 0, the cluster configuration group: buckets, users, leases, the map, and the
-//! delivery of fences (records of configuration changes) to the other metadata groups.
+//! Tests of metadata group 0, which holds the cluster configuration: buckets, users, leases
+//! (gateway sessions) and the cluster map. Also tests the delivery of fences. A *fence* is a
+//! numbered configuration change that group 0 propagates to the other metadata groups.
 
 use super::*;
 use crate::state::rows::GroupHead;
@@ -572,8 +573,8 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     let initial_map = cluster_map(&group_0.table).unwrap();
     assert_eq!(initial_map.healthy_group_count(), 64);
 
-    // Marking a node down moves no placement group slots (the assignments of shard positions to
-    // disks). Neither does bringing the node back up by registering it again.
+    // A slot assigns one shard position of a placement group to a disk. Marking a node down changes
+    // no slots. Neither does registering the node again, which brings it back up.
     let set_state_command = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
@@ -600,8 +601,8 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     );
 
     // Node 15 registers, but an operator has not yet admitted it to the cluster. Then disk 2 is
-    // marked as failed (`Poisoned`). The disk loses all its placement group slots, and fences carry
-    // those slot moves to the other metadata groups.
+    // marked as failed (`Poisoned`). All its slots move to other disks, and fences report those
+    // moves to the other metadata groups.
     let mut replica = empty_replica(GROUP);
     group_0.deliver_pending_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();

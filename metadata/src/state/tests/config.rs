@@ -200,8 +200,8 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE_REPLY
     );
 
-    // A root user, who has a higher settings limit, inherits the removed user's buckets. A new user
-    // with the same access key starts with nothing counted against the limit.
+    // A root user inherits the removed user's buckets, and has a higher settings limit. A new user
+    // with the removed user's access key starts with nothing counted against the limit.
     group_0
         .run(ClusterCommand::RemoveUser {
             access_key: "team".into(),
@@ -424,9 +424,8 @@ fn incremental_updates_reproduce_current_config() {
             updated_config,
             cluster_config_from_base(&group_0.table, &initial_config).unwrap()
         );
-        // The updated and the initial configuration share their in-memory bucket lookup indexes.
-        // Querying them alternately forces the indexes to switch between the two versions, in both
-        // directions.
+        // Both configurations share the same in-memory indexes for looking up buckets. Query the
+        // two alternately, so that the indexes must switch to the newer version and back.
         for config in [
             &updated_config,
             &std::sync::Arc::new(Config::clone(&initial_config)),

@@ -1,4 +1,5 @@
-//! Tests of each notification target's backlog of undelivered events.
+//! Tests of S3 event notifications. Each notification target, such as a webhook, has its own
+//! backlog of undelivered events.
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
 use tenfour_metadata_client::api::index::{

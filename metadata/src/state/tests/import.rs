@@ -1,5 +1,5 @@
-//! Tests of versions imported from another S3 store (the source store), which keep their version
-//! ids. Also tests the tombstones that stop an import from restoring deleted keys.
+//! Tests of object versions imported from another S3 store. Imported versions keep their original
+//! version ids. Also tests import tombstones, which stop an import from bringing back deleted keys.
 
 use super::{BUCKET, Replica, delete_command, etag, id, key, put_command};
 use crate::state::is_usage_consistent;

@@ -1,6 +1,6 @@
-//! Tests of metadata group locations, that is, which metadata servers (replicas) host each group.
-//! Only one group moves at a time, no group moves during a split, and outdated location reports are
-//! ignored.
+//! Tests of metadata group locations. A group's location is the set of metadata servers (replicas)
+//! that host it. The tests check that only one group moves at a time, that no group moves during a
+//! split, and that outdated location reports are ignored.
 
 use super::cluster::GroupZero;
 use super::*;

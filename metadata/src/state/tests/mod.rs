@@ -1,5 +1,10 @@
-//! Tests of the state machine: comparisons with a naive model, comparisons of the three storage
-//! engines, and individual scenarios.
+//! Tests of the metadata state machine: comparisons with a simple model, comparisons of the three
+//! storage engines, and individual scenarios. This file holds the helpers that they share.
+//!
+//! - A *lease* is a gateway's session. A command id consists of a lease id and a sequence number.
+//! - A *watermark* is a gateway's report of which of its commands, stripes and reads have finished.
+//! - A *fence* is a numbered configuration change that is applied to every metadata group.
+//! - A *segment* is the part of an object that is stored in one stripe.
 
 mod backups;
 mod cases;
@@ -62,8 +67,9 @@ pub(super) fn etag(seed: u64) -> ETag {
     }
 }
 
-/// Builds a stripe row, and an extent that covers the whole stripe. The stripe id's counter is
-/// `id.sequence * 1000 + number`, so `stripe_number` distinguishes the stripes of one command.
+/// Builds a stripe row, and an extent that covers the whole stripe. `stripe_number` distinguishes
+/// the stripes of one command. The stripe id's counter is `command_id.sequence * 1000 +
+/// stripe_number`.
 pub(super) fn stripe(command_id: CommandId, stripe_number: u64, bytes: u32) -> (StripeRow, Extent) {
     let stripe_id = StripeId {
         meta_group: GROUP,
@@ -367,8 +373,8 @@ impl Replica {
         Some((view.manifest.version, view.manifest.size))
     }
 
-    /// Returns the number of bytes covered by the first page of segments of the object that command
-    /// `put_command_id` wrote, or `None` if that object can no longer be read.
+    /// Queries the segments of the object that command `put_command_id` wrote. Returns how many
+    /// bytes the first page of results covers, or `None` if that object can no longer be read.
     pub(super) fn readable_bytes(&self, key_name: &str, put_command_id: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
         let IndexResponse::Segments(segments) = self.query(&IndexQuery::Segments {
@@ -418,9 +424,9 @@ impl Replica {
         self.table.len(space)
     }
 
-    /// Frees the data of all overwritten and deleted objects that are not pinned. Publishes
-    /// watermarks, which report that all earlier reads have finished, until the queue of data to
-    /// free is empty.
+    /// Frees the data of all overwritten and deleted objects, except those that a client has
+    /// pinned. That data waits in the release queue until all earlier reads have finished. This
+    /// publishes watermarks until the queue is empty.
     pub(super) fn drain_release_queue(&mut self) {
         for _ in 0..10_000 {
             if self.row_count(Space::ReleaseQueue) == 0 {
@@ -431,8 +437,8 @@ impl Replica {
                 .map(|lease| self.publish_watermark(lease, 0, log_index).is_ok())
                 .to_vec();
             if !is_lease_live.contains(&true) {
-                // If both leases have ended, no watermark can be published. Apply a fence (a
-                // configuration change) instead: any fence also frees queued data.
+                // If both leases have ended, no watermark can be published. Apply a fence instead,
+                // which also frees queued data.
                 self.apply_fence(Fence::Epoch(Epoch(1)));
             }
         }

@@ -1,5 +1,8 @@
 //! Property tests that apply arbitrary, repeated and reordered commands, and compare the results
 //! with a simple map-based model.
+//!
+//! Each command is sent under a *lease* (a gateway's session). A lease's *watermark* reports which
+//! of its commands, stripes and reads have finished.
 
 use super::*;
 use crate::state::{is_stripe_index_consistent, is_usage_consistent};
@@ -284,9 +287,9 @@ pub(super) fn into_shared_stripe(command_id: CommandId, mut command: IndexComman
     } = &mut command
         && manifest.size == 1
     {
-        // Derive the stripe id from the highest sequence number that shares the stripe. With a
-        // lower number, the watermark could pass the stripe id, and so mark the stripe as
-        // abandoned, while later PUTs still use it.
+        // Derive the stripe id from the highest sequence number that shares the stripe. A stripe
+        // whose id is below the watermark accepts no more commits. With a lower id, that could
+        // happen while later PUTs still need the stripe.
         let last_command_id = CommandId {
             sequence: command_id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE
                 + OBJECTS_PER_STRIPE
@@ -377,9 +380,9 @@ impl Harness {
         let reply = self.replica.apply(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
-            // The replies may differ in one case. The replica forgets a completed upload once its
-            // object has been overwritten or deleted and the data freed. The model never forgets
-            // it.
+            // The replies may differ in one case: a repeated `CompleteUpload`. The replica forgets
+            // a completed upload once its object has been overwritten or deleted and the data
+            // freed. The model never forgets it.
             let is_completed_object_replaced = matches!(expected, Ok(IndexSuccess::Completed { version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
@@ -534,7 +537,6 @@ impl Harness {
         })
     }
 
-    /// Returns a recent upload: `age` 0 is the newest, 1 the one before it, and so on.
     fn recent_upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
         self.uploads
             .len()

@@ -1,4 +1,6 @@
-//! Tests of pins. A pin keeps the data of one overwritten or deleted object version readable.
+//! Tests of pins. A pin keeps the data of one overwritten or deleted object version readable. Each
+//! pin belongs to a lease (a gateway's session), and is identified by the id of the command that
+//! created it.
 
 use super::splits::{find_key_names, remove_rows_of_other_group, split_off_child};
 use super::{BUCKET, MIB, Replica, delete_command, etag, id, key, put_envelope};

@@ -1,6 +1,9 @@
 //! Tests of multipart uploads, and of when the data of overwritten and deleted objects is released
-//! (freed). Each gateway holds a lease, and publishes a *read watermark*: all its reads that
-//! started before that log index have finished.
+//! (freed).
+//!
+//! Such data waits in the release queue until no read needs it. Each gateway holds a lease (a
+//! session), and publishes a *read watermark*. The watermark is a log index: all of the gateway's
+//! reads that started before it have finished.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess};
@@ -222,8 +225,8 @@ fn complete_upload_is_atomic() {
         replica.run_command(id(1, 22), abort_command),
         Err(IndexRejection::NoSuchUpload)
     );
-    // Two parts are freed: the first upload of part 1, which was overwritten, and part 9, which the
-    // completion omitted. The other parts stay live.
+    // Two parts are freed. One is the first upload of part 1, which was overwritten. The other is
+    // part 9, which CompleteUpload did not list. The remaining parts stay live.
     replica.drain_release_queue();
     let live_bytes: u64 = replica
         .live_bytes_per_stripe()
@@ -336,7 +339,8 @@ fn partly_released_multipart_object_is_unreadable() {
     replica
         .run_command(id(1, 501), delete_command("k"))
         .unwrap();
-    // One response holds at most 256 segments, so only that many parts are returned.
+    // A response holds at most 256 segments (ranges of the object that lie in one stripe). Each
+    // part here is one segment, so only 256 parts are returned.
     assert_eq!(
         replica.readable_bytes("k", id(1, 500)),
         Some(256 * PART_BYTES_MIN)

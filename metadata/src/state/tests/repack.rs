@@ -1,4 +1,5 @@
-//! Tests of repacking, which rewrites small objects into new stripes.
+//! Tests of repacking, which rewrites small objects into new stripes. A *candidate* is an object
+//! that is worth repacking.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, NewVersion, RepackPage};

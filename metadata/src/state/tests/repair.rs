@@ -1,6 +1,8 @@
 //! Tests of the commands used in repair: replacing disks, marking slots as repaired, and clearing
-//! overrides. A *slot* assigns one shard position of a placement group to a disk. An *override* is
-//! an entry in a stripe row for a shard that is not on its slot's disk.
+//! overrides.
+//!
+//! A *slot* assigns one shard position of a placement group to a disk. An *override* is an entry in
+//! a stripe's metadata row. It records the actual disk of a shard that is not on its slot's disk.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -232,8 +234,8 @@ fn marking_slots_repaired_creates_epoch_without_moves() {
     assert_eq!(fences, [Fence::Epoch(Epoch(map_after_move.epoch.0 + 1))]);
 }
 
-/// Creates a replica at map epoch 5. That epoch moved slot 4 of placement group 0. Two of the
-/// replica's three stripes have overrides for shards 3 and 4.
+/// Creates a replica whose cluster map is at epoch 5. In that epoch, slot 4 of placement group 0
+/// moved to another disk. Two of the replica's three stripes have overrides for shards 3 and 4.
 fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let shard_index = |index| ShardIndex::new(index).unwrap();
@@ -335,9 +337,12 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
         initial_overrides[1..]
     );
     let mut send = |command| replica.run_command(id(0, 0), command);
-    // The next two commands clear nothing. Each entry is (PUT sequence number, shard index, disk
-    // id). In order, the entries have: a disk other than the override's, an unknown stripe, a
-    // stripe without overrides, and a slot that has moved since the command's epoch.
+    // Each entry is (PUT sequence number, shard index, disk id). None of the next four entries
+    // clears an override:
+    // 1. The disk is not the one in the override.
+    // 2. The stripe is unknown.
+    // 3. The stripe has no overrides.
+    // 4. The slot has moved since the command's epoch.
     assert_eq!(
         send(clear_overrides_command(
             5,
@@ -402,9 +407,12 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
             shards: shards.iter().map(to_relocation).collect(),
         }
     };
-    // None of these entries changes anything. Each is (PUT sequence number, shard index, old disk,
-    // new disk). In order, they have: an old disk other than the override's, an unknown stripe, a
-    // stripe without overrides, and a new disk that no longer accepts shards.
+    // Each entry is (PUT sequence number, shard index, old disk, new disk). None of these four
+    // entries changes an override:
+    // 1. The old disk is not the one in the override.
+    // 2. The stripe is unknown.
+    // 3. The stripe has no overrides.
+    // 4. The new disk no longer accepts shards.
     let ineffective_command = relocate_command(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),

@@ -1,4 +1,5 @@
-//! Tests of the queue of object versions that await S3 bucket replication.
+//! Tests of the queue of object versions that await S3 bucket replication. Each queued version has
+//! a *task*. A task's *revision* changes when the version's attributes change.
 //!
 //! "Replica" has two meanings here. The `Replica` type is a Raft replica of a metadata group.
 //! Elsewhere, as in S3, a replica is the copy of an object version in the destination bucket.

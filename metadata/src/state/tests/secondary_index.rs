@@ -1,4 +1,6 @@
-//! Tests that the stripe table's secondary index agrees with the table itself.
+//! Tests that the stripe table's secondary index agrees with the table itself. The index finds
+//! stripes by placement group, or by their overrides. An *override* records the actual disk of a
+//! shard that is not on its assigned disk. The *backfill* adds existing rows to the index.
 
 use super::*;
 use crate::state::is_stripe_index_consistent;
@@ -14,7 +16,7 @@ fn shard_index(index: usize) -> ShardIndex {
 }
 
 /// Stores a one-stripe object, in the placement group that `sequence` selects. Every fifth object
-/// has a shard on a disk other than its assigned one (an override).
+/// has an override.
 fn put_one_stripe_object(replica: &mut Replica, sequence: u64) {
     let key_name = format!("k{sequence}");
     let mut command = put_command(id(1, sequence), &key_name, 5, etag(1), Precondition::None);
@@ -89,7 +91,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
     for sequence in 41..=80 {
         backfill_stripe_index(&mut replica, 2);
         put_one_stripe_object(&mut replica, sequence);
-        // Delete objects whose stripe rows lie both before and after the backfill cursor.
+        // Delete objects on both sides of the backfill's current position.
         for key_number in [sequence - 40, 100 - sequence] {
             replica
                 .run_command(
@@ -205,7 +207,7 @@ fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
     );
 }
 
-/// Counts the seeks and rows read from a table.
+/// Wraps a table, and counts the seeks and the rows read.
 struct CountingTable<'a> {
     table: &'a MemoryTable,
     row_count: Cell<u64>,

@@ -37,7 +37,8 @@ fn put_with_row_change(
     replica.run_command(id(1, sequence), command)
 }
 
-/// Returns the numbers of 8+4 and of 10+4 stripes.
+/// Returns how many stripes have 8 data shards and how many have 10, or `None` if too many stripes
+/// are still uncounted.
 fn shape_counts(replica: &Replica) -> Option<[u64; 2]> {
     let IndexResponse::Shapes(counts) = replica.query(&IndexQuery::Shapes) else {
         panic!("unexpected response type")

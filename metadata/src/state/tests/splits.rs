@@ -1,6 +1,9 @@
-//! Tests of metadata group splits, in which half of a parent group's keys move to a new child
-//! group. Every row must end up in exactly one of the two groups, and each group must serve its
-//! half of the keys.
+//! Tests of metadata group splits. Object keys are hashed into *key slots*, and a split moves half
+//! of a parent group's key slots to a new child group. The child starts with a copy of the parent's
+//! rows. Each group then *trims* (deletes) the rows that belong to the other.
+//!
+//! Every row must end up in exactly one of the two groups, and each group must serve its half of
+//! the keys.
 
 use super::cluster::GroupZero;
 use super::{
@@ -454,7 +457,8 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
 
 #[test]
 fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
-    // Below level 4, the result must equal that of the released versions.
+    // Below feature level 4, the split must give the same shares as older releases do, where the
+    // child gets no limit.
     for (level, expected_limits) in [(3, [Some(11), None]), (4, [Some(5), Some(6)])] {
         let mut group_0 = GroupZero::at_feature_level(Level(level));
         let child_group = MetaGroupId(3);

@@ -171,7 +171,8 @@ impl Model {
         assigned_id: VersionId,
         log_index: u64,
     ) -> IndexReply {
-        // Acknowledging events is idempotent, so the reply is not recorded.
+        // Acknowledging events (`RemoveEvents`) is idempotent, so its reply is not recorded for
+        // retries.
         if matches!(envelope.command, IndexCommand::RemoveEvents { .. }) {
             return self.apply_without_deduplication(envelope, assigned_id);
         }
@@ -179,7 +180,7 @@ impl Model {
             return reply.clone();
         }
         self.log_index = log_index;
-        // The model clamps timestamps with the production code. That code has its own tests.
+        // The model reuses the real `clamp_timestamps`, which is tested separately.
         let command = clamp_timestamps(&envelope.command, self.now_ms).into_owned();
         let reply = self.apply_without_deduplication(
             &Envelope {
@@ -765,8 +766,9 @@ impl Harness {
             .model
             .apply(envelope, assigned_id, self.replica.applied_index);
         if reply != expected {
-            // The replies may differ in one case: the replica forgets a completed upload once the
-            // resulting version is deleted and its data freed, whereas the model never forgets it.
+            // The replies may differ in one case: a repeated request to complete an upload. The
+            // replica forgets a completed upload once its version is deleted and the data freed.
+            // The model never forgets it.
             let is_upload_forgotten = match expected {
                 Ok(
                     IndexSuccess::Completed { version, .. }
@@ -1056,7 +1058,6 @@ impl Harness {
         }
     }
 
-    /// Returns a recent upload; `age` 0 is the newest.
     fn recent_upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
         self.uploads
             .len()
@@ -1128,9 +1129,9 @@ impl Harness {
                 assert_eq!(self.readable_bytes(key_name, version), Some(version.size));
             }
         }
-        // Each of the two gateway leases publishes a read watermark: the log index below which all
-        // its reads have finished. A removed version stays readable until both watermarks reach the
-        // log index of its removal.
+        // Each of the two gateways publishes a read watermark. All of that gateway's reads that
+        // started before this log index have finished. A removed version stays readable until both
+        // watermarks reach the log index of its removal.
         let min_watermark = self.read_watermarks.into_iter().min().unwrap_or(0);
         for RemovedVersion {
             key_name: name,
@@ -1541,10 +1542,9 @@ fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
         }
         put
     };
-    // Delete a large object first, so that it is freed before the small object "a", which is in the
-    // shared stripe. Each command frees only a limited amount of data. The watermark commands
-    // therefore free only part of the large object, and "a" is freed by one of the later PUTs to
-    // the shared stripe.
+    // Delete a large object first, so that it is freed before the small object "a" in the shared
+    // stripe. Each command runs one bounded GC step. The two watermark commands free only part of
+    // the large object, which leaves "a" to be freed during a later PUT to the shared stripe.
     let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run_command(id(1, 1), large_put).unwrap();
     replica

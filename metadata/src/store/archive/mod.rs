@@ -1,21 +1,23 @@
 //! The log archive: applied Raft entries, kept in separate files so that lagging replicas can catch
 //! up.
 //!
-//! The Raft log itself is kept short, for three reasons: a replica reads all of it at startup, sled
-//! (the database that stores it) needs memory for each row, and sled's file never shrinks. So if a
-//! replica was offline for, say, an hour, the leader has already purged the entries that it missed.
-//! The leader then reads them from the archive instead.
+//! The Raft log itself is stored in sled, and is kept short for three reasons. A replica reads the
+//! whole log at startup, sled needs memory for each row, and sled's file never shrinks. If a
+//! replica was offline for an hour, the leader has therefore already purged the entries that it
+//! missed. The leader reads them from the archive instead.
 //!
 //! The archive is a cache, and is never synced to disk. Checksums detect damage from a power
-//! failure. If an entry is missing, the leader sends a snapshot instead. All metadata groups (Raft
-//! groups) of a process share one size limit. The oldest segment file of any group is evicted
-//! first, so that all groups cover about the same period. On a full disk, even segments being
+//! failure. If an entry is missing, the leader sends a snapshot instead.
+//!
+//! Each metadata group (Raft group) appends to its own sequence of files, called segments. All
+//! groups of a process share one size limit. The oldest segment of any group is evicted first, so
+//! that all groups cover about the same period. On a full disk, even segments that are being
 //! written are evicted.
 //!
 //! Invariant: a group's segments hold only committed entries, all from the same Raft log history.
 //! To ensure this, only applied entries are written, and a new replica removes any existing
-//! archive. The invariant matters because a wrong entry could go unnoticed: once a follower has
-//! committed an index, it does not compare a received entry with its own.
+//! archive. A wrong entry could go unnoticed, because a follower does not check received entries at
+//! indexes that it has already committed.
 //!
 //! On-disk layout: each segment is a file `archive/<group>-<index of the first entry>.entries` in
 //! the log store directory, and holds a sequence of records. Numbers are little-endian. Each record
@@ -58,14 +60,16 @@ struct ArchiveState {
     /// Exclusive upper bound of the readable log indexes.
     end_index: AtomicU64,
     /// The archive holds every entry from this index up to `end_index`, unless segments have been
-    /// evicted. `u64::MAX` before this process's first append, and after a write error.
+    /// evicted. The value is `u64::MAX` until this process first appends, and again after a write
+    /// error.
     contiguous_start_index: AtomicU64,
 }
 
 #[derive(Default)]
 struct Writer {
     open_segment: Option<OpenSegment>,
-    /// Log index that the next appended entry should have. Any other index is a gap.
+    /// Log index that the next appended entry should have. If it has any other index, the archive
+    /// has a gap.
     next_index: Option<u64>,
     suspended_until: Option<Instant>,
 }
@@ -89,10 +93,11 @@ impl GroupArchive {
         }))
     }
 
-    /// Appends consecutive committed entries. If they do not directly follow the last archived
-    /// entry, as happens after a snapshot is installed, the group's earlier segments are discarded.
-    /// Blocks until the write returns, but does not fsync. After a write error, logs a warning and
-    /// archives nothing for `WRITE_ERROR_BACKOFF`.
+    /// Appends consecutive committed entries. Blocks until the write returns, but does not fsync.
+    ///
+    /// If the entries do not directly follow the last archived entry, the group's earlier segments
+    /// are discarded. This happens after a snapshot is installed. After a write error, logs a
+    /// warning and archives nothing for `WRITE_ERROR_BACKOFF`.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (state, mut writer) = (&*self.0, self.0.writer.lock());
         let is_suspended = writer
@@ -208,8 +213,8 @@ fn push_record(record_buffer: &mut Vec<u8>, group_id: u16, entry: &Entry) -> io:
     Ok(())
 }
 
-/// Returns the group id and log index as bytes. A record's checksum also covers these bytes, so
-/// that a misplaced record is detected.
+/// Returns the group id and log index as bytes. They are included in a record's checksum, so that a
+/// misplaced record is detected.
 fn checksum_prefix(group_id: u16, index: u64) -> [u8; 10] {
     let mut prefix = [0; 10];
     prefix[..2].copy_from_slice(&group_id.to_le_bytes());
@@ -358,7 +363,7 @@ mod tests {
         let segments = open_segments(dir.path(), 3 * SEGMENT_BYTES);
         let archives = [1, 2].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segments)));
         archives[0].pin_from(Some(0));
-        // Five segments per group.
+        // Write five segments for each group.
         for index in 0..45 {
             archives
                 .iter()

@@ -1,4 +1,5 @@
-//! Sequential reader for a group's log archive.
+//! Sequential reader for a metadata group's archive of applied Raft entries. The archive is a
+//! sequence of files (segments), in which each entry is stored as one record.
 
 use super::{GroupArchive, HEADER_BYTES, LENGTH_FIELD_BYTES, checksum_prefix};
 use crate::raft_types::Entry;
@@ -36,7 +37,8 @@ impl ArchiveReader {
     }
 
     /// Reads the entries in `start_index..end_index`. Stops at the first unavailable entry, or once
-    /// the total size reaches `bytes_max`, which the last entry may exceed. Blocks on file I/O.
+    /// the total size reaches `bytes_max`. The last entry may take the total over that limit.
+    /// Blocks on file I/O.
     pub(crate) fn read(
         &mut self,
         start_index: u64,

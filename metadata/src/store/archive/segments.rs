@@ -1,5 +1,5 @@
-//! Tracks the log archive's segment files for all groups of a process, and evicts them when the
-//! archive exceeds its limit.
+//! Tracks the files (segments) of the Raft log archive, for all metadata groups of a process.
+//! Evicts segments when the archive exceeds its size limit.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -14,15 +14,15 @@ const SEGMENT_EXTENSION: &str = ".entries";
 /// The archive may use at most `1 / FREE_SPACE_DIVISOR` of the space available to it: the disk's
 /// free space plus the archive's current size.
 const FREE_SPACE_DIVISOR: u64 = 16;
-/// Minimum interval between the free space checks in `pin_from`. These checks enforce the size
-/// limit even when no segments are being created.
+/// Minimum interval between the size limit checks that `pin_from` triggers. Those checks enforce
+/// the limit even while no segments are being created.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The group id, and the log index of the segment's first entry.
 type SegmentId = (u16, u64);
 
-/// The segment files of all groups. Eviction unlinks a file, so a reader that has it open can keep
-/// reading. The exception is a segment that is still being written: eviction also truncates it.
+/// The segment files of all groups. Eviction only unlinks a finished segment, so a reader that has
+/// it open can keep reading. A segment that is still being written is truncated as well.
 pub(crate) struct SegmentFiles {
     dir: PathBuf,
     bytes_max: AtomicU64,
@@ -46,7 +46,7 @@ struct SegmentInfo {
 
 impl SegmentFiles {
     /// Lists the existing segment files of the log store in `log_dir`. Archiving is disabled until
-    /// [`Segments::set_limit`] is called.
+    /// [`SegmentFiles::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
         let (dir, mut inventory) = (log_dir.join(ARCHIVE_DIR_NAME), SegmentInventory::default());
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
@@ -92,7 +92,8 @@ impl SegmentFiles {
 
     /// Creates a segment that starts at `first_index`. First removes the group's segments that
     /// start at or after that index, because their entries are being applied again after a restart.
-    /// If `follows_gap` is set, removes all of the group's segments instead.
+    /// `follows_gap` means that entries are missing before `first_index`. In that case, all of the
+    /// group's segments are removed.
     pub(super) fn create(
         &self,
         group_id: u16,

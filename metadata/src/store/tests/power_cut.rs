@@ -1,10 +1,11 @@
-//! Checks that acknowledged entries survive a power cut.
+//! Checks that acknowledged Raft log entries survive a power cut.
 //!
 //! A child process appends entries of 1 B to 1 MiB to a log store, and prints each acknowledged
-//! index. The store is on a loop-mounted ext4 image whose journal commits only every ten minutes,
-//! so unsynced writes rarely reach the image. The test stops the child midway, then copies, mounts
-//! and reads the image. The test needs root and loop devices; without them, it prints a message and
-//! is skipped.
+//! index. The store is on a loop-mounted ext4 image. Its journal commits only every ten minutes, so
+//! unsynced writes rarely reach the image. The test stops the child midway and copies the image. It
+//! then mounts the copy and reads the log.
+//!
+//! The test needs root and loop devices. Without them, it prints a message and is skipped.
 
 use crate::raft_types::{BatchBuilder, Entry, LogId, Vote};
 use crate::store::{Database, LogStore, Writer};

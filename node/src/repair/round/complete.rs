@@ -1,15 +1,17 @@
-//! Reports the moves of placement group slots as complete, unless that would reduce a stripe's
-//! fault tolerance. A slot is one shard index of a placement group. The cluster map assigns it to a
-//! disk, which is the home disk of the slot's shards.
+//! Reports slot moves as complete, unless that would reduce a stripe's fault tolerance. Terms:
 //!
-//! A stripe that was written while a node was down has misplaced shards (shards outside their home
-//! disks), so some other node holds several of its shards. In a small cluster, a slot may move to
-//! that same node before the misplaced shards are back on their home disks. The node would then
-//! hold more shards than the stripe can afford to lose.
+//! - A *slot* is one shard position of a placement group.
+//! - The cluster map assigns each slot to a disk, which is the *home disk* of the slot's shards.
+//! - A shard is *misplaced* if it is stored on another disk than its home disk.
+//!
+//! A stripe that was written while a node was down has misplaced shards, so some other node holds
+//! several of its shards. In a small cluster, a slot may move to that same node before the
+//! misplaced shards return home. The node would then hold more shards than the stripe can afford to
+//! lose. Such a stripe is called *weakened*.
 //!
 //! The slot's completion is therefore deferred until the misplaced shards are back on their home
 //! disks. Meanwhile, the slot's previous disks keep their copies. A repair round waits only
-//! briefly; the next round checks again.
+//! briefly, and the next round checks again.
 //!
 //! The shards of an unrecoverable stripe stay misplaced forever. A slot that makes no progress for
 //! `STUCK_TIMEOUT` is therefore reported as complete anyway.
@@ -31,8 +33,8 @@ const SLOTS_PER_COMMAND_MAX: usize = 1024;
 /// Maximum time that one round waits for misplaced shards to return to their home disks.
 const MISPLACED_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A deferred slot is reported as complete anyway if the number of stripes that its completion
-/// would weaken has not decreased for this long.
+/// A deferred slot is reported as complete anyway if its count of weakened stripes has not
+/// decreased for this long.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Placement group slots that are moving to this node, each with its destination disk.
@@ -41,9 +43,8 @@ type SlotDestinations = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
 /// as complete.
 type WeakenedStripeCounts = BTreeMap<(PlacementGroupId, ShardIndex), usize>;
 
-/// Slots whose completion is deferred, kept between rounds. For each slot, stores the lowest count
-/// of weakened stripes seen so far (see `WeakenedStripeCounts`), and when that count was first
-/// seen.
+/// Slots whose completion is deferred, kept between rounds. Each entry holds the slot's lowest
+/// count of weakened stripes so far, and when that count was first seen.
 #[derive(Default)]
 pub(in crate::repair) struct DeferredSlots(
     Mutex<BTreeMap<(PlacementGroupId, ShardIndex), (usize, Instant)>>,

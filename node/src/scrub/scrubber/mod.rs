@@ -1,5 +1,7 @@
-//! One disk's scrubber. It schedules and paces cycles (passes over the disk), and verifies each
-//! copy (a shard as stored on this disk).
+//! Scrubs one disk in cycles. A cycle is one pass over the disk, and has two phases:
+//!
+//! 1. Compare the stripe metadata with the disk's shard index, to find missing shards.
+//! 2. Read and verify each copy. A copy is a shard as stored on this disk.
 
 mod table;
 
@@ -21,24 +23,23 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Number of shard copies that are listed from the shard index at a time.
 const COPIES_PER_PAGE: usize = 256;
-/// A cycle is paced to finish within this fraction (numerator, denominator) of the configured scrub
-/// period, which leaves slack for delays.
+/// A cycle is paced to finish within this fraction of the configured scrub period. The rest is
+/// slack for delays. Given as (numerator, denominator).
 const CYCLE_TIME_FRACTION: (u64, u64) = (4, 5);
 /// Minimum rate of a scheduled cycle. A nearly empty disk therefore finishes its cycle early.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// While the disk serves requests, scrub pauses after each copy for this multiple of the copy's
-/// read time.
+/// While the disk is serving requests, scrub pauses after each copy. The pause is this many times
+/// as long as the copy took to read.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Interval between checks whether a scheduled cycle is due. An operator's request is noticed
-/// immediately.
+/// How often to check whether a scheduled cycle is due. A scrub that an operator requests starts
+/// without this delay.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Scrub pauses while more than `PENDING_REPAIRS_MAX` bad shards await repair. In each cycle, it
-/// waits at most `REPAIR_WAIT_MAX` in total while repair makes no progress. After that, it no
-/// longer pauses.
+/// Scrub waits while more than this many bad shards await repair. If repair makes no progress for a
+/// total of `REPAIR_WAIT_MAX`, scrub stops waiting for the rest of the cycle.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
-/// Interval between checkpoints.
+/// Interval between saves of the scrub position to disk.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -60,15 +61,14 @@ pub(super) struct Scrubber {
     config: ScrubConfig,
     request_number_receiver: watch::Receiver<u64>,
     state: ScrubState,
-    /// The state to save in the next checkpoint: the latest state in which no bad shard awaited
-    /// repair.
+    /// The state to save in the next checkpoint. It advances only while no bad shard awaits repair.
     checkpoint_state: ScrubState,
-    /// The stripe table scan in progress.
+    /// Set while a cycle compares the stripe metadata with the disk's shard index.
     table_scan: Option<TableScan>,
     /// How much longer this cycle may wait while repair makes no progress.
     repair_wait_budget: Duration,
-    /// The time at which this scrubber started, and the disk's uptime in seconds before that time,
-    /// summed over all earlier runs of the node.
+    /// When this scrubber started, and the disk's uptime in seconds at that moment. The uptime
+    /// accumulates across node restarts.
     uptime_base: (Instant, u64),
     last_checkpoint_at: Instant,
     /// Total size of the disk's copies, in bytes.
@@ -139,8 +139,8 @@ impl Scrubber {
         self.publish_progress();
     }
 
-    /// Processes the next page of the cycle. If no cycle is running, waits up to `POLL_INTERVAL`
-    /// for an operator's request.
+    /// Processes the next page of stripe rows or copies, depending on the phase. If no cycle is
+    /// running, waits up to `POLL_INTERVAL` for an operator to request one.
     async fn run_next_step(&mut self) -> Result<(), ScrubError> {
         match self.state.phase {
             ScrubPhase::CompareTable => {
@@ -261,8 +261,8 @@ impl Scrubber {
         }
     }
 
-    /// Returns the scrub rate: the configured maximum for a cycle that an operator requested, and
-    /// otherwise the rate needed to finish on time.
+    /// Returns the scrub rate. A cycle that an operator requested runs at the configured maximum. A
+    /// scheduled cycle runs just fast enough to finish on time.
     fn scrub_bytes_per_second(&self) -> u64 {
         let max_rate = self.config.bytes_per_second;
         let Some(cycle_period) = self
@@ -288,9 +288,10 @@ impl Scrubber {
             .set_state(self.store.id(), self.state, self.used_bytes);
     }
 
-    /// Saves a checkpoint, at most once per `CHECKPOINT_INTERVAL`. While bad shards await repair,
-    /// the checkpoint keeps a position from before they were found: the list of bad shards is only
-    /// in memory, so scrub must find them again after a restart.
+    /// Saves a checkpoint, at most once per `CHECKPOINT_INTERVAL`.
+    ///
+    /// The list of bad shards is only in memory, so scrub must find them again after a restart. The
+    /// saved position therefore does not advance while bad shards await repair.
     async fn save_checkpoint_if_due(&mut self) {
         if self.last_checkpoint_at.elapsed() < CHECKPOINT_INTERVAL {
             return;

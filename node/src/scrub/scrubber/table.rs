@@ -1,11 +1,12 @@
-//! Compares the metadata service's stripe table with the disk's shard index, to find shards that
-//! are missing from the disk.
+//! Finds shards that are missing from a disk, by comparing the stripe table with the disk's shard
+//! index. The stripe table is kept by the metadata service, and has one row per stripe.
 //!
 //! A shard is reported missing only after a second check, which uses a freshly read stripe row and
 //! the newest cluster map. The row must still place the shard on this disk, and the index must
-//! still lack it. A shard is durable before any row references it, so a shard that is being written
-//! is never reported as missing. Shards that the map is still moving to this disk are left to
-//! repair.
+//! still lack it.
+//!
+//! A shard that is being written is never reported, because it is durable before any row references
+//! it. Shards that are still being moved to this disk are left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::ShardProblem;
@@ -19,8 +20,8 @@ use tokio::time::{Instant, sleep};
 /// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
     rows: StripeRowScan,
-    /// Shards that belong on this disk according to the last page of rows, but are not in the
-    /// disk's shard index. `confirm_and_report_missing` has not checked them yet.
+    /// Shards from the last page of rows that seem to be missing from the disk. They await the
+    /// second check, in `confirm_and_report_missing`.
     unconfirmed_missing_keys: Vec<ShardKey>,
 }
 

@@ -1,5 +1,5 @@
-//! Reconstructs a lost shard from ten others on a peer's behalf, and sends it to the peer like the
-//! result of a fetch.
+//! Reconstructs a lost shard on a peer's behalf, from ten other shards of its stripe. The result is
+//! sent to the peer in the same way as a fetched shard.
 //!
 //! This is best effort: a peer whose request is rejected reconstructs the shard itself. This node
 //! therefore rejects a request instead of waiting for memory.

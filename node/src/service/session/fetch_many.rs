@@ -2,8 +2,8 @@
 //! disks at once, and the disks' reader threads copy the results into one buffer. The session's
 //! task is woken once, and posts one RDMA WRITE and one message.
 //!
-//! A range is rejected if no memory is free. The gateway then retries it as a single fetch, which
-//! waits for memory.
+//! A range is rejected if no memory is free. The gateway then retries that range as an ordinary
+//! `Fetch`, which does wait for memory.
 
 use super::{FETCHES_MAX, PeerSession, SessionError};
 use crate::service::responses::{PendingResponse, StorageResponse};
@@ -28,8 +28,8 @@ struct PendingFetchMany {
     pending_response: PendingResponse,
 }
 
-/// Records the result of the request's range at `position`, and copies its data to `offset` in the
-/// batch's buffer. After the last range, passes the finished batch to the session's task.
+/// Records the result of one range, and copies its data into `batch_buffer` at `offset`. After the
+/// last range, passes all results to the session's task.
 fn complete_range(
     pending_batch: &Mutex<Option<PendingFetchMany>>,
     (position, offset): (usize, usize),

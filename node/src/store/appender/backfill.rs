@@ -1,11 +1,15 @@
-//! Adds *backfill* batches to the shard index. A batch holds records that a background index
-//! rebuild has scanned from unindexed segments. The appender thread applies the batches between
-//! group commits, because no other thread may change the index.
+//! Adds records to the shard index during a background index rebuild. This is called *backfill*.
 //!
-//! Invariant: the *gap* (the unindexed range of the log) shrinks only by applying a batch that was
-//! scanned for that same gap. Comparing the gap's bounds is not enough: if the index is damaged
-//! during the scan, its rebuild restarts, and the new gap may have the same bounds. So
-//! `Index::rebuild_generation`, which changes with every rebuild, is compared as well.
+//! The rebuild scans the unindexed segments of the disk's log, and produces batches of records.
+//! Only the appender thread may change the index, so it applies these batches between its group
+//! commits.
+//!
+//! The *gap* is the range of the log that is not indexed yet. Invariant: a batch is applied only if
+//! the gap has not changed since the batch was scanned.
+//!
+//! Comparing the gap's bounds is not enough. If the index is damaged during the scan, the rebuild
+//! restarts, and the new gap may have the same bounds. `Index::rebuild_generation` changes with
+//! every rebuild, so it is compared as well.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -21,7 +25,7 @@ use tenfour_types::shard_service::ShardError;
 pub(in crate::store) struct BackfillBatch {
     /// The index's gap when the records were scanned.
     pub(in crate::store) gap: UnindexedRange,
-    /// The index's generation when the records were scanned.
+    /// `Index::rebuild_generation` when the records were scanned.
     pub(in crate::store) index_generation: u64,
     /// The gap that remains once the records are applied.
     pub(in crate::store) remaining_gap: Option<UnindexedRange>,
@@ -30,9 +34,12 @@ pub(in crate::store) struct BackfillBatch {
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    /// Adds the batch to the index. A shard may have been written again while its old record was
-    /// unindexed. Returns tombstones for such old records. Without these tombstones, deleting the
-    /// new copy and then rebuilding the index would resurrect the old copy.
+    /// Adds the batch to the index, and returns tombstones for the scanned records that are
+    /// obsolete.
+    ///
+    /// A scanned record is obsolete if its shard was written again before the record was indexed.
+    /// Without a tombstone, deleting the new copy and then rebuilding the index would resurrect the
+    /// old copy.
     pub(super) fn apply_backfill(
         &self,
         batch: BackfillBatch,

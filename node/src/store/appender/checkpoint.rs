@@ -1,5 +1,8 @@
-//! Schedules checkpoints of the shard index. Decides when the index's in-memory rows are frozen, so
-//! that the maintenance thread can write them to disk, and when appends must wait for that write.
+//! Schedules checkpoints of the shard index.
+//!
+//! The index keeps recent changes as rows in memory. To start a checkpoint, the appender thread
+//! freezes these rows. The maintenance thread then writes them to disk. If too many rows
+//! accumulate, appends wait for that write.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -8,13 +11,13 @@ use crate::store::record::RecordMemory;
 use crate::store::space::State;
 use std::time::{Duration, Instant};
 
-/// A checkpoint is due once this many segments have been started since the last one.
+/// A checkpoint is due once the log has advanced by this many segments since the last checkpoint.
 const SEGMENTS_BETWEEN_CHECKPOINTS_MAX: u64 = 16;
-/// While the appender waits for a checkpoint, it tries to start another at this interval. The
-/// checkpoint in progress may not reach the log position that the appender needs.
+/// While the appender waits for a checkpoint, it tries to start a new one at this interval. The
+/// checkpoint in progress may not cover enough of the log.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a closing disk waits for a checkpoint in progress. A timeout is harmless: without a
-/// final checkpoint, the next startup just replays more of the log.
+/// How long a disk that is being closed waits for a checkpoint in progress. A timeout is harmless,
+/// because the next startup just replays more of the log.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -41,8 +44,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// Freezes the index's in-memory rows, so that the maintenance thread can write them. Does
     /// nothing while an earlier checkpoint is being written.
     ///
-    /// Only the appender may call this, and only between group commits, when every record in the
-    /// log is also in the index.
+    /// Only the appender may call this, and only between group commits. At that point, every record
+    /// in the log is also in the index.
     ///
     /// No checkpoint is taken after a failed write. The next startup must find and erase that
     /// write's torn records, and a checkpoint would make it skip them.
@@ -89,8 +92,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         !state.is_stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
-    /// Waits until a durable checkpoint reaches the segment that is being written. Then stops
-    /// treating the disk as full, so that the maintenance thread searches for a free segment again.
+    /// Waits until a durable checkpoint covers all segments before the one being written. Then
+    /// clears the disk-full flags, so that the maintenance thread searches for a free segment
+    /// again.
     pub(super) fn checkpoint_and_wait(&self) {
         let current_order = self.shared.space.lock().position().order;
         self.checkpoint_until(|state| state.checkpointed_order >= current_order);

@@ -6,7 +6,7 @@
 //! - A [`Batch`] is in memory.
 //! - A [`WrittenBatch`] has been written.
 //! - A [`FlushedBatch`] has been through `fdatasync`.
-//! - For a [`ConfirmedBatch`], the disk's directory is also known to still exist.
+//! - A [`ConfirmedBatch`] has also passed a check that the disk's directory still exists.
 //!
 //! A successful response requires a [`Durable`] token, which is available only after
 //! [`FlushedBatch::confirm_directory_exists`]. Code that acknowledges too early therefore does not compile.
@@ -34,8 +34,8 @@ pub struct StoreOutcome<M> {
     pub result: Result<Durable, ShardError>,
 }
 
-/// Receives the outcome of a shard write. The callback runs once, on a storage thread, so it must
-/// not block or do more than forward the outcome.
+/// Receives the outcome of a shard write. The callback runs once, on a storage thread. It must not
+/// block, and should only forward the outcome.
 pub type StoreCallback<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
 /// Receives the outcome of a deletion, under the same rules as [`StoreCallback`].
 pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
@@ -45,8 +45,8 @@ pub(in crate::store) struct Batch<F, M> {
     pub(in crate::store) position: Option<BatchPosition<F>>,
     pending_writes: Vec<PendingWrite<M>>,
     keys: HashSet<ShardKey>,
-    /// Writes of shards that are already on the disk, or already in `records`. They write nothing,
-    /// and are acknowledged with the batch.
+    /// Writes of shards that are already on the disk or in `pending_writes`. They are acknowledged
+    /// with the batch, but not written again.
     duplicate_writes: Vec<(M, StoreCallback<M>)>,
     bytes: usize,
 }
@@ -67,7 +67,7 @@ struct PendingWrite<M> {
 pub(in crate::store) struct IndexUpdate {
     pub(in crate::store) key: ShardKey,
     pub(in crate::store) row: IndexRow,
-    /// The index row of the shard's previous record on this disk, which this record supersedes.
+    /// The index row that `row` replaces, if the shard already had a record on this disk.
     pub(in crate::store) replaced_row: Option<IndexRow>,
 }
 
@@ -164,8 +164,8 @@ impl<F, M: RecordMemory> Batch<F, M> {
 pub(in crate::store) struct WrittenBatch<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> WrittenBatch<F, M> {
-    /// Performs the batch's single `fdatasync`. A failure is never retried: it poisons the disk
-    /// (takes it out of service).
+    /// Calls `fdatasync` once for the whole batch. A failure is never retried. It poisons the disk,
+    /// which takes it out of service.
     pub(in crate::store) fn flush<D: Disk<File = F>>(
         self,
         engine: &mut D::IoEngine,
@@ -252,7 +252,8 @@ impl<M> FailedBatch<M> {
 }
 
 /// Writes and flushes records that the store generates itself: tombstones, and shards moved by
-/// compaction. A failure poisons the disk, with `operation_description` as the description of what failed.
+/// compaction. A failure poisons the disk. `operation_description` names the operation in the error
+/// report.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::IoEngine,
     shared: &SharedDiskState<D>,

@@ -1,11 +1,17 @@
-//! The appender thread, the only writer of a disk's log: takes all queued jobs, allocates log space
-//! for them, and writes them in one group commit.
+//! The appender thread, which is the only writer of a disk's log. It takes all queued jobs,
+//! allocates log space for them, and writes them in one group commit.
 //!
-//! The next batch accumulates while the current one is flushed, so batches grow with the load, and
-//! the appender never delays a record to wait for more.
+//! The log consists of segment files. Each shard is stored as one record. The shard index has a row
+//! for each shard, which holds the location of its record.
 //!
-//! Invariants: sequence numbers increase with log position; a batch never spans two segments; and a
-//! segment is flushed before anything is written to the next one.
+//! The next batch accumulates while the current one is flushed, so batches grow with the load. The
+//! appender never delays a record to wait for more.
+//!
+//! Invariants:
+//!
+//! - Sequence numbers increase with log position.
+//! - A batch never spans two segments.
+//! - A segment is flushed before anything is written to the next one.
 
 mod backfill;
 mod checkpoint;
@@ -38,19 +44,20 @@ use tenfour_types::shard_service::ShardError;
 const BATCH_JOBS_MAX: usize = 256;
 /// A batch is committed as soon as it reaches this size.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The result of `Appender::allocate`: the batch to continue with, and the allocation's segment
-/// number, offset and `RecordStamp` (the prefix that ties a record to its log position). The batch is a
-/// new one if the old one had to be committed.
+/// The result of `Appender::allocate`.
+///
+/// The first element is the batch to continue with. It is a new batch if the old one had to be
+/// committed. The second is the segment number, offset and stamp of the allocated space. A stamp is
+/// the record prefix that ties a record to its log position.
 type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, RecordStamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
     Store(VerifiedRecord<M>, StoreCallback<M>),
     Delete(Vec<ShardKey>, DeleteCallback),
-    /// Records and tombstones that the compactor wants appended to the log again.
+    /// Live records and tombstones that the compactor is moving out of an old segment.
     Move(MoveBatch, MoveResultSender),
-    /// Records that the compactor thread scanned from unindexed segments during an index rebuild.
-    /// If the batch is `None`, nothing is added to the index, but the appender still takes a
-    /// checkpoint if one is due.
+    /// Records to add to the index during an index rebuild. The compactor thread has scanned them
+    /// from unindexed segments. With `None`, the appender only takes a checkpoint if one is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -77,8 +84,7 @@ pub(super) struct Appender<D: Disk, M> {
     pub(super) engine: D::IoEngine,
     job_queue: Arc<JobQueue<AppendJob<M>>>,
     pub(super) next_sequence: u64,
-    /// Offsets of the torn (partly written) records that recovery found in the segment that was
-    /// being written.
+    /// Offsets of the torn (partly written) records that recovery found in the log's last segment.
     torn_offsets: Vec<u32>,
 }
 
@@ -164,9 +170,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.commit_batch(batch);
     }
 
-    /// Adds a record to the batch, and returns the batch to continue with (see `AllocationResult`).
-    /// If the shard is already stored and not marked as damaged, the record is a duplicate: it is
-    /// acknowledged with the batch, but not written.
+    /// Adds a record to the batch. Returns the batch, or a new one if the old one had to be
+    /// committed.
+    ///
+    /// If the shard is already stored and not marked as damaged, the record is a duplicate. A
+    /// duplicate is acknowledged with the batch, but not written.
     fn add_record_to_batch(
         &mut self,
         mut batch: Batch<D::File, M>,
@@ -246,8 +254,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if self.shared.index.is_broken() {
                 return (batch, Err(ShardError::Overloaded));
             }
-            // No further record could be indexed: the index holds its maximum of in-memory rows,
-            // and cannot write them to disk in a checkpoint.
+            // Report the disk as full if no further record can be indexed. That is the case when
+            // the index has reached its limit of in-memory rows, and lacks the disk space for a
+            // checkpoint.
             if self.shared.index.recent_row_count() >= ROWS_IN_MEMORY_MAX
                 && self.shared.space.lock().is_checkpoint_blocked
             {
@@ -300,9 +309,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// Writes and flushes the batch, checks the disk's directory, updates the index and
     /// acknowledges the writes.
     ///
-    /// A crash before the flush leaves nothing, or torn records that the recovery scan skips. A
-    /// crash after the flush leaves complete but unacknowledged records, which may not be in the
-    /// index yet.
+    /// A crash before the flush may leave torn records, which recovery skips. A crash after the
+    /// flush leaves complete but unacknowledged records, which may not be in the index yet.
     fn commit_batch(&mut self, batch: Batch<D::File, M>) {
         if batch.is_empty() {
             return;
@@ -349,8 +357,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::DiskOutOfService);
         }
-        // During an index rebuild, the delete would miss copies that are not indexed yet, and those
-        // would reappear.
+        // During an index rebuild, a delete would miss records that are not indexed yet. Their
+        // shards would reappear later.
         if self.shared.index.is_incomplete() {
             return Err(ShardError::Overloaded);
         }
@@ -358,8 +366,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for key in keys {
             match self.shared.locate(key) {
                 Ok(row) => deleted_rows.push((*key, row)),
-                // The copy does not exist. Any index row that remains for it points into a removed
-                // or reused segment, so remove the row.
+                // The shard is not on this disk. If it still has an index row, that row points into
+                // a removed or reused segment, so remove it.
                 Err(ShardError::NotFound | ShardError::Damaged) => {
                     self.shared.index.apply_row_changes([(*key, None)]);
                 }
@@ -387,9 +395,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         durability_proof.ok_or(ShardError::DiskOutOfService)
     }
 
-    /// Zeroes the headers of the torn records that recovery found. Must run before anything is
-    /// appended. That way, if the node crashes while erasing, their segment is still the last one
-    /// in the log, and recovery finds them again.
+    /// Zeroes the headers of the torn records that recovery found.
+    ///
+    /// This must run before anything is appended, so that their segment stays the last one in the
+    /// log. If the node crashes while erasing, recovery then finds them again.
     ///
     /// Writing tombstones for them instead would be unsafe. In a later index rebuild, a torn record
     /// would supersede an earlier, intact copy of the same shard, and the tombstone would then

@@ -1,4 +1,4 @@
-//! Relocates records within a disk, so that their old segment can be reused.
+//! Moves records within a disk's log for compaction, so that their old segment can be reused.
 //!
 //! A crash may leave both copies of a record, without a tombstone for the old one. Recovery then
 //! keeps the copy with the higher sequence number. Invariant: an old copy is tombstoned only after
@@ -26,8 +26,8 @@ pub(in crate::store) struct RecordToMove {
 pub(in crate::store) struct MoveBatch {
     /// The records' total size must fit in one segment.
     pub(in crate::store) records: Vec<RecordToMove>,
-    /// Tombstones of two kinds: those for the old copies of records that earlier batches moved, and
-    /// those from the segment being emptied that are still needed.
+    /// Tombstones for the old copies of records that earlier batches moved. Also includes the
+    /// tombstones in the old segment that are still needed.
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
@@ -40,8 +40,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         &mut self,
         move_batch: MoveBatch,
     ) -> Result<Vec<Tombstone>, ShardError> {
-        // Do not compact during an index rebuild: the rebuild could scan an old copy after that
-        // copy's tombstone was applied, and so resurrect it.
+        // Do not compact during an index rebuild. The rebuild could scan an old copy after its
+        // tombstone was applied, which would resurrect the copy.
         if self.shared.index.is_incomplete() {
             return Err(ShardError::Overloaded);
         }

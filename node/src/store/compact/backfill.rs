@@ -1,13 +1,15 @@
 //! Backfill: scans unindexed segments into the shard index while the disk keeps serving requests.
 //! The unindexed range of the log is called the *gap*.
 //!
-//! Segments are scanned in write order. A later record of a shard then supersedes an earlier one,
-//! and each tombstone is applied after the record that it deletes. The appender thread applies the
-//! scanned records to the index. While foreground requests are arriving, the scan pauses regularly
-//! to leave them most of the disk's time. Checkpoints record the progress, so the scan resumes
-//! after a restart.
+//! Segments are scanned in write order. A later record of a shard therefore supersedes an earlier
+//! one, and each tombstone is applied after the record that it deletes.
 //!
-//! Invariant: nothing is scanned until the appender has erased any torn records left by a crash.
+//! The compactor thread scans the records, and the appender thread adds them to the index. The scan
+//! pauses regularly while foreground requests are arriving, so that they get most of the disk's
+//! time. Index checkpoints record the scan's progress, so it resumes after a restart.
+//!
+//! Invariant: the scan starts only after the appender has erased any partly written (torn) records
+//! that a crash left behind.
 
 use super::Compactor;
 use crate::disk::Disk;
@@ -26,8 +28,8 @@ use tenfour_types::shard_service::ShardError;
 
 /// Shards per backfill batch. Shard writes wait while a batch is applied.
 const SHARDS_PER_BATCH: usize = 256;
-/// How long the scan runs between pauses. If foreground requests arrived during a slice, the scan
-/// then pauses for `PAUSE_FACTOR` times the slice's duration, up to `PAUSE_MAX`.
+/// How long the scan runs between checks for foreground requests. If any arrived, the scan pauses
+/// for `PAUSE_FACTOR` times as long as it ran, up to `PAUSE_MAX`.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -37,9 +39,9 @@ const SCAN_ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 /// Delay after an error, and polling interval while too many index rows await a checkpoint.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Backfill produces a tombstone for each scanned record whose shard has been written again since.
-/// It queues at most this many in `pending_tombstones` for the compactor to write, and discards the
-/// rest.
+/// Maximum number of tombstones that backfill queues in `pending_tombstones`. Any more are
+/// discarded. Backfill produces a tombstone for each scanned record that a newer write has
+/// superseded.
 const PENDING_TOMBSTONES_MAX: usize = 64 << 10;
 
 type AppendQueue<M> = JobQueue<AppendJob<M>>;
@@ -89,8 +91,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             remaining_gap = outcome.remaining_gap;
             unreadable_segment_count += usize::from(outcome.has_unreadable_blocks);
             if unreadable_segment_count > UNREADABLE_SEGMENTS_MAX {
-                // Fail the disk: otherwise its unreadable records would be treated as dead and
-                // overwritten.
+                // Take the disk out of service. Otherwise its unreadable records would be treated
+                // as dead and overwritten.
                 self.shared
                     .health
                     .poison("rebuilding the index", &"too many segments are unreadable");
@@ -147,7 +149,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         );
         let mut throttle = BackfillThrottle::new(shared);
         loop {
-            // Records past the gap's end were written later, and may not be durable yet.
+            // Skip records past the gap's end. They were written after the rebuild started, and may
+            // not be durable yet.
             let is_in_gap = |record: &ScannedRecord| {
                 header.order < gap.last_order || record.offset < gap.end_offset
             };

@@ -15,7 +15,8 @@ pub struct StoredCopy {
     pub payload_bytes: u32,
     /// Size of the record on disk.
     pub record_bytes: u64,
-    /// The disk's write sequence number. Copies stored or moved later have a higher one.
+    /// The record's position in the disk's write order. Copies stored or moved later have a higher
+    /// number.
     pub sequence: u64,
 }
 
@@ -38,9 +39,9 @@ impl Index {
         loop {
             let checkpoint_count = self.checkpoint_count();
             let page = self.read_page_once(cursor, limit)?;
-            // Retry if a checkpoint moved rows from memory to the on-disk database (fjall) during
-            // the read. Both the database scan and the in-memory scan may have missed those rows.
-            // Retries are rare, since thousands of rows are written between two checkpoints.
+            // Retry if a checkpoint moved rows from memory to the on-disk database during the read.
+            // The read scans the database first and memory second, so it may have missed those
+            // rows. Retries are rare, because checkpoints are thousands of rows apart.
             if self.checkpoint_count() == checkpoint_count {
                 return Ok(page);
             }

@@ -1,11 +1,13 @@
-//! The shard index's files, which form a fjall database. fjall is an embedded LSM key-value store.
-//! Any part of the files may be corrupt.
+//! Reads and writes the shard index's files. They form a database of fjall, an embedded LSM
+//! key-value store. Any part of the files may be corrupt.
 //!
 //! fjall detects most corruption by checksum when it reads the data, possibly long after opening.
-//! It then returns an error or panics. But damage to fjall's write-ahead journal can lose the last
-//! rows of one keyspace without any error. To detect that, each checkpoint (a batch of index rows)
-//! ends with a *marker* that holds its log position. The marker is written to both keyspaces
-//! (`rows` and `meta`), and is valid only if the two copies agree.
+//! It then returns an error or panics.
+//!
+//! But if fjall's write-ahead journal is damaged, one keyspace can silently lose its last rows. To
+//! detect that, each checkpoint (a batch of index rows) ends with a *marker* that holds its log
+//! position. The marker is written to both keyspaces, `rows` and `meta`. It is valid only if the
+//! two copies agree.
 //!
 //! Invariant: nothing here panics, whatever the files contain.
 
@@ -114,9 +116,10 @@ impl IndexFiles {
             .and_then(|value| CheckpointMarker::from_bytes(&value)))
     }
 
-    /// Returns whether the `rows` keyspace still has all rows of the last checkpoint. Older
-    /// releases did not copy the checkpoint marker into `rows`. If one of them wrote the last
-    /// checkpoint, only the loss of all rows is detected.
+    /// Returns whether the `rows` keyspace still has all rows of the last checkpoint.
+    ///
+    /// Older releases did not copy the checkpoint marker into `rows`. For their checkpoints, this
+    /// can detect only that `rows` is completely empty.
     pub(super) fn has_all_checkpointed_rows(&self) -> Result<bool, fjall::Error> {
         let checkpoint_bytes = self.load_value(CHECKPOINT_MARKER_KEY)?;
         self.with_database(|db| match checkpoint_bytes {

@@ -8,10 +8,11 @@ use crate::store::fields::FieldReader;
 use crate::store::segment::SegmentHeader;
 
 const FORMAT_VERSION: u8 = 1;
-/// Format version of checkpoints and summaries that include segment headers. Older releases cannot
-/// decode this version, so they rebuild the index. That is intended: an older release would start
-/// segment generations without recording them in the generation journal, and the checkpointed
-/// headers would become out of date.
+/// Format version of checkpoints and summaries that include segment headers.
+///
+/// Older releases cannot decode this version, so they rebuild the index. That is intended. An older
+/// release does not record new generations in the generation journal, so the checkpointed headers
+/// would become stale without anyone noticing.
 const VERSION_WITH_HEADERS: u8 = 2;
 /// Format version of checkpoints that include a gap. Older releases cannot decode this version
 /// either, and rebuild the index. If they used the index, they would treat the unscanned segments
@@ -21,7 +22,6 @@ const VERSION_WITH_GAP: u8 = 3;
 /// The location of a shard's record on this disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexRow {
-    /// Segment number.
     pub segment: u32,
     /// Offset of the record in the segment.
     pub offset: u32,
@@ -40,16 +40,16 @@ pub(in crate::store) struct LogPosition {
     pub(in crate::store) next_sequence: u64,
 }
 
-/// The part of the log that an index rebuild has not scanned yet: a range of segment generations,
-/// which are scanned in order. The first generation may be partly indexed.
+/// The range of segment generations that an index rebuild has not scanned yet. The rebuild scans
+/// them in order, so the first one may be partly indexed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct UnindexedRange {
     /// Order of the first unindexed generation.
     pub(in crate::store) first_order: u64,
     /// Order of the last unindexed generation.
     pub(in crate::store) last_order: u64,
-    /// The offset in the last generation's segment at which the unindexed records end. Later
-    /// records were written after the rebuild started, and are indexed.
+    /// The offset at which the unindexed records end in the last generation. Records after it were
+    /// written since the rebuild started, and are indexed.
     pub(in crate::store) end_offset: u32,
 }
 
@@ -76,16 +76,18 @@ pub(in crate::store) struct LiveStats {
     pub(in crate::store) bytes: u64,
 }
 
-/// A checkpoint's marker. All records before `position`, except those in `gap`, are indexed in the
-/// on-disk database (fjall). `disk_generation` is a random id that identifies the disk, and is
-/// unrelated to segment generations.
+/// Records how much of the log a checkpoint covers. All records before `position` are indexed in
+/// the on-disk database, except those in `gap`.
+///
+/// Despite its name, `disk_generation` is unrelated to segment generations. It is a random id that
+/// identifies the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct CheckpointMarker {
     pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: LogPosition,
     /// The segment summaries include the header of every generation whose order is below this
-    /// value. `None` if they include no headers. Headers are omitted while the cluster's feature
-    /// level still allows an older release to open the disk.
+    /// value. `None` if they include no headers. Headers are omitted as long as the cluster can
+    /// still be rolled back to an older release.
     pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<UnindexedRange>,

@@ -1,13 +1,17 @@
-//! The index from shard keys to record locations. The segments are the source of truth, and the
-//! index is rebuilt from them whenever it is lost.
+//! A disk's shard index. Each row maps a shard key to the location of the shard's record in the
+//! disk's log.
+//!
+//! The log consists of segment files, and is the source of truth. If the index is lost, it is
+//! rebuilt from the segments.
 //!
 //! New rows are kept in memory, so a group commit needs no index write. Once enough rows have
-//! accumulated, they are frozen and written in one batch to fjall, an embedded LSM key-value store,
-//! together with the log position that they cover. That batch is a *checkpoint*. Startup replays
-//! the segments from the last checkpoint's position.
+//! accumulated, they are frozen and written to fjall, an embedded LSM key-value store. Such a batch
+//! of rows is a *checkpoint*. It also records the log position that the rows cover, and startup
+//! replays the log from there.
 //!
-//! A checkpoint writes only the rows and segment summaries that changed since the previous one:
-//! fjall keeps the newest of each, and merges its files as they grow.
+//! A checkpoint also holds a summary of each segment. It writes only the rows and summaries that
+//! changed since the previous checkpoint. See `format` for the meaning of the fields in this
+//! layout:
 //!
 //! ```text
 //! keyspace "rows"   stripe [16] index [1] digest [16]  ->  version u8 = 1 | segment u32 | offset u32 | payload bytes u32 | sequence u64
@@ -75,7 +79,7 @@ struct InMemoryState {
     checkpointed_position: Option<LogPosition>,
 }
 
-/// An immutable set of rows waiting to be written to fjall, with the rest of their checkpoint.
+/// The contents of a checkpoint that is waiting to be written to fjall. Its rows no longer change.
 pub(super) struct FrozenRows {
     pub(super) rows: Arc<RowChanges>,
     pub(super) position: LogPosition,
@@ -92,8 +96,8 @@ pub(super) struct Index {
     rebuild_generation: AtomicU64,
     disk_generation: u64,
     in_memory: RwLock<InMemoryState>,
-    /// Shards whose copy on this disk is damaged or missing. The value is true if a stripe may
-    /// still reference the shard, so that it needs repair.
+    /// Shards whose copy on this disk is damaged or missing. The value is true if the shard needs
+    /// repair, and false if no stripe references it any more.
     damaged_shards: Mutex<HashMap<ShardKey, bool>>,
 }
 
@@ -109,9 +113,11 @@ pub(super) enum RebuildReason {
 impl Index {
     /// Opens the index, or creates an empty one if none exists.
     ///
-    /// The outer `Err` is transient: file descriptors ran out. An inner `Err` means that the index
-    /// must be rebuilt, because it is corrupt or belongs to another disk. Rebuilding is left to the
-    /// caller, which may find that the disk itself is failing.
+    /// An outer `Err` is transient, and means that file descriptors ran out.
+    ///
+    /// An inner `Err` means that the index must be rebuilt, because it is corrupt or belongs to
+    /// another disk. Rebuilding is left to the caller, which may find that the disk itself is
+    /// failing.
     pub(super) fn open(
         dir: &Path,
         disk_generation: u64,
@@ -175,9 +181,11 @@ impl Index {
     }
 
     /// Reopens the files, reads every row, and checks that the last written checkpoint is still
-    /// present. Call this after any fjall error, because fjall then accepts no further writes. The
-    /// checks are needed because fjall does not report errors from its background threads. On
-    /// failure the files stay closed, and the call can be retried.
+    /// present. The checks are needed because fjall does not report errors from its background
+    /// threads.
+    ///
+    /// Call this after any fjall error, because fjall then accepts no further writes. On failure
+    /// the files stay closed, and the call can be retried.
     pub(super) fn reopen_and_verify(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
@@ -205,8 +213,8 @@ impl Index {
         drop(old_files);
     }
 
-    /// Removes the files if they are marked as corrupt, since the next startup might not detect the
-    /// corruption.
+    /// Removes the files if they are marked as corrupt. Otherwise the next startup might use them
+    /// without noticing the corruption.
     pub(super) fn discard_if_broken(&self) -> io::Result<()> {
         let old_files = self.files.write().take_if(|_| self.is_broken());
         match old_files.map(drop) {
@@ -238,14 +246,15 @@ impl Index {
         !self.rebuild_generation().is_multiple_of(2)
     }
 
-    /// Returns whether the index has been complete ever since [`Index::rebuild_generation`] returned the
-    /// given value. Only then does a missing row prove that the shard is not on the disk.
+    /// Returns whether the index has been complete the whole time since
+    /// [`Index::rebuild_generation`] returned the given value. Only then does a missing row prove
+    /// that the shard is not on the disk.
     pub(super) fn was_complete_since(&self, rebuild_generation: u64) -> bool {
         rebuild_generation.is_multiple_of(2) && self.rebuild_generation() == rebuild_generation
     }
 
-    /// Marks the index as incomplete, because a rebuild starts or restarts. It stays incomplete
-    /// until a checkpoint without an `UnindexedRange` is written.
+    /// Marks the index as incomplete. Called when a rebuild starts or restarts. The index stays
+    /// incomplete until a checkpoint covers the whole log, with no `UnindexedRange`.
     pub(super) fn mark_incomplete(&self) {
         self.rebuild_generation
             .fetch_add(1 + u64::from(self.is_incomplete()), Ordering::AcqRel);
@@ -403,9 +412,10 @@ impl Index {
         }
     }
 
-    /// Records that no stripe references the shard, so it needs no repair. If its damaged record is
-    /// still on the disk (`is_present`), the damage mark stays, so that a later write of the shard
-    /// replaces that record.
+    /// Records that no stripe references the shard, so it needs no repair.
+    ///
+    /// `is_present` says whether its damaged record is still on the disk. If so, the shard stays
+    /// marked as damaged, so that a later write replaces that record.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
         let mut damaged_shards = self.damaged_shards.lock();
         match damaged_shards.get_mut(key) {
@@ -414,8 +424,8 @@ impl Index {
         }
     }
 
-    /// Returns the shards that need repair: they are marked as damaged or missing, a stripe may
-    /// reference them, and they have not been stored again.
+    /// Returns the shards that need repair. These are the shards marked as damaged or missing,
+    /// except those that no stripe references.
     pub(super) fn damaged_keys(&self) -> Vec<ShardKey> {
         self.damaged_shards
             .lock()
@@ -430,9 +440,10 @@ impl Index {
         self.damaged_shards.lock().contains_key(key)
     }
 
-    /// Clears the shard's damage mark. Returns true if the shard may be damaged. That is the case
-    /// if it was marked, or if `DAMAGED_SHARDS_MAX` is reached, because its mark may then have been
-    /// dropped.
+    /// Clears the shard's damage mark, and returns whether the shard may be damaged.
+    ///
+    /// Marks beyond `DAMAGED_SHARDS_MAX` are dropped. At that limit, this therefore returns true
+    /// even for an unmarked shard.
     pub(super) fn take_damage_mark(&self, key: &ShardKey) -> bool {
         let mut damaged_shards = self.damaged_shards.lock();
         let is_set_complete = damaged_shards.len() < DAMAGED_SHARDS_MAX;

@@ -1,20 +1,22 @@
-//! Separate queues (lanes) for short and long reads, each with its own thread. A read is short or
-//! long by its size in bytes. A thread completes a batch only when all its reads are done, so in a
-//! shared queue short reads would wait for long ones.
+//! Separate queues (lanes) for small and large reads, each with its own thread. The short lane
+//! takes the small reads, and the long lane takes the rest.
+//!
+//! A thread completes a batch only when all its reads are done. In a shared queue, small reads
+//! would therefore wait for large ones.
 
 use super::ReadJob;
 use crate::store::queue::{JobQueue, PushError};
 use std::sync::Arc;
 
-/// Maximum size of a fetch that uses the short lane. Matches the gateway's limit for packing small
-/// objects into shared stripes, so that reads of such objects count as short.
+/// Maximum size of a fetch that uses the short lane. It equals the size up to which the gateway
+/// packs objects into shared stripes, so all reads of packed objects use the short lane.
 const SHORT_READ_BYTES_MAX: u32 = 256 << 10;
 
 pub(in crate::store) struct ReadLanes<M> {
-    /// Long fetches, verifications of whole shards, and all background jobs. This lane's thread
+    /// Large fetches, verifications of whole shards, and all background jobs. This lane's thread
     /// takes smaller batches while the short lane is busy.
     pub(in crate::store) long_lane: Arc<JobQueue<ReadJob<M>>>,
-    /// Short foreground fetches.
+    /// Small foreground fetches.
     pub(in crate::store) short_lane: Arc<JobQueue<ReadJob<M>>>,
 }
 

@@ -1,18 +1,23 @@
-//! The reader thread: takes a batch of read jobs, reads their data concurrently, verifies it and
-//! responds. A *copy* is a shard as stored on one disk, in one log record.
+//! A disk's reader thread. It serves two kinds of request. A fetch returns a byte range of a shard.
+//! A verification checks a whole shard without returning data. Fetches are read concurrently, in
+//! batches.
 //!
-//! A fetch reads only the requested blocks and the record's first disk block. That block holds the
-//! stamp (the segment's generation id and the record's sequence number), the header and the table
-//! of block checksums. The stamp and the header confirm that the right record was read. The reader
-//! also verifies the table's digest and each block's CRC. It skips the block CRCs if the requester
-//! verifies them itself.
+//! A *copy* is a shard as stored on one disk, in one record of a segment file. The record's first
+//! disk block is its header block, which holds:
 //!
-//! A copy that returns I/O errors is treated like a corrupt one: repair writes a new copy elsewhere
-//! on the disk. Several unreadable copies take the disk out of service ([`ReadFailures`]).
+//! - a stamp, with the segment's generation id and the record's sequence number;
+//! - the shard header, which identifies the shard;
+//! - one CRC per CRC block, which is `CRC_BLOCK_BYTES` of payload.
 //!
-//! A disk that is out of service still serves fetches, because it may hold the last good copy and
-//! every block has a checksum. But verification requests always fail on such a disk: a caller that
-//! sees the copy as intact might delete other copies.
+//! A fetch reads the header block and the requested CRC blocks. It always verifies the header
+//! block. It also verifies the data, unless the caller does that itself.
+//!
+//! An unreadable copy is treated like a corrupt one: repair rewrites it elsewhere on the disk.
+//! Several unreadable copies poison the disk, which takes it out of service ([`ReadFailures`]).
+//!
+//! A poisoned disk still serves fetches, because it may hold the last good copy and checksums catch
+//! corruption. Verifications always fail on a poisoned disk. Otherwise a caller might trust this
+//! copy and delete another.
 
 mod lanes;
 mod unreadable;
@@ -42,19 +47,18 @@ use tenfour_types::shard_service::{ShardChecksums, ShardError};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Maximum number of jobs in a batch of long reads while short reads are active. Short and long
-/// reads (by size) have separate queues. With larger batches, short reads would wait behind long
-/// ones in the device's own queue.
+/// Maximum batch size for large reads while the separate queue for small reads is busy. It keeps
+/// small reads from waiting behind many large ones in the device's own queue.
 const CONTENDED_BATCH_JOBS_MAX: usize = 2;
-/// How long batches of long reads stay small after a short read.
+/// How long `CONTENDED_BATCH_JOBS_MAX` applies after the most recent small read.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of queued verifications.
 const PENDING_VERIFICATIONS_MAX: usize = 4096;
 /// Number of failed reads after which a shard copy counts as unreadable.
 const READ_ATTEMPTS_MAX: usize = 3;
 
-/// Returns the buffer size needed to fetch `bytes` bytes. The buffer holds the requested range and
-/// the record's first block, each rounded to whole disk blocks.
+/// Returns the buffer size needed to fetch `bytes` bytes. The buffer holds the record's header
+/// block, then the requested range aligned to `BLOCK_BYTES`.
 pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
@@ -126,9 +130,9 @@ struct PendingFetch<F, M> {
     segment_generation: u64,
     /// Position of the requested payload bytes in `memory`.
     buffer_range: Range<usize>,
-    /// The first read fetches the record's header, and the second the requested blocks. Holds the
-    /// second's segment file offset and its range in `memory`. `None` if the blocks are close
-    /// enough to the record's start for the first read to cover them.
+    /// File offset and buffer range of the second read. The first read covers the header block, and
+    /// the second covers the requested data. `None` if the data is so close to the header that one
+    /// read covers both.
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
     result: io::Result<()>,

@@ -1,9 +1,10 @@
 //! Decides when read failures take a disk out of service.
 //!
-//! A single unreadable copy (a shard stored on this disk) indicates a bad sector, and the shard is
-//! rebuilt elsewhere on the same disk. Several distinct unreadable copies within a day indicate a
-//! failing disk. Such a disk would also lose whatever is rebuilt on it. Each copy counts once,
-//! however often its read is retried.
+//! A copy is a shard as stored on this disk. A single unreadable copy indicates a bad sector, and
+//! the shard is rebuilt elsewhere on the same disk.
+//!
+//! Several unreadable copies within a day indicate a failing disk, which would also lose whatever
+//! is rebuilt on it. Each copy counts once, however often its read is retried.
 
 use crate::store::index::IndexRow;
 use std::time::{Duration, Instant};

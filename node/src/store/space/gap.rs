@@ -1,4 +1,5 @@
-//! Tracks the unindexed part of the log (the gap) while the shard index is rebuilt online.
+//! Tracks the *gap*, which is the part of a disk's log that an online rebuild of the shard index
+//! has not scanned yet. A segment's `order` is its position in the log.
 //!
 //! Invariant: a segment in the gap is not recycled until a checkpoint records that it is indexed.
 //! Until then its live records are not counted, so it looks empty even if it is not.
@@ -13,7 +14,7 @@ use tenfour_types::record::record_bytes;
 const INDEX_ROW_BYTES: u64 = 64;
 
 impl<F> State<F> {
-    /// Returns whether the segment at log position `order` is unindexed, or would be after a crash.
+    /// Returns whether the segment with this `order` is unindexed, or would be after a crash.
     pub(in crate::store) fn is_unindexed(&self, order: u64) -> bool {
         [self.gap, self.checkpointed_gap]
             .iter()
@@ -21,8 +22,8 @@ impl<F> State<F> {
             .any(|gap| gap.contains(order))
     }
 
-    /// Returns an upper bound on the disk space that the missing index rows will need, by assuming
-    /// that all records have the minimum size.
+    /// Returns an upper bound on the disk space that the gap's index rows will need. Assumes that
+    /// all records have the minimum size.
     pub(in crate::store) fn estimate_missing_index_bytes(&self, segment_bytes: u64) -> u64 {
         let unindexed_count = self
             .segments

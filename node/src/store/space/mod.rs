@@ -1,5 +1,8 @@
-//! Space accounting for a disk: its segments, their live data, the next write position, and the
-//! space that is already zeroed ahead of that position.
+//! Space accounting for a disk's log. Tracks the segment files, their live data and the next write
+//! position. Also tracks how much space is already zeroed ahead of that position.
+//!
+//! Records are appended to the *active* segment. A segment is *sealed* once the next one becomes
+//! active.
 //!
 //! This module is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
 //! records.
@@ -47,12 +50,11 @@ pub(super) enum AllocationPurpose {
     Shard,
     Tombstone,
     MovedShard,
-    /// A tombstone that compaction writes. It either deletes the original of a moved record, or is
-    /// itself being moved.
+    /// A tombstone that compaction writes. It either deletes the old copy of a moved record, or is
+    /// an existing tombstone that is being moved.
     MovedTombstone,
 }
 
-/// The result of an allocation.
 pub(super) enum Allocation<F> {
     Allocated {
         segment_number: u32,
@@ -61,9 +63,10 @@ pub(super) enum Allocation<F> {
         file: Arc<F>,
     },
     /// The active segment is full and the next one is ready. The caller must flush, call
-    /// [`Space::roll_segment`] and retry.
+    /// [`SpaceAccounting::roll_segment`] and retry.
     NextSegment,
-    /// The space is being zeroed. The caller must flush, call [`Space::wait_for_space`] and retry.
+    /// The space is being zeroed. The caller must flush, call [`SpaceAccounting::wait_for_space`]
+    /// and retry.
     Pending,
     Full,
 }
@@ -81,8 +84,9 @@ impl<F> SpaceAccounting<F> {
             compaction_moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
-        // Start with the lowest free segment count at which tombstones may be written to the active
-        // segment. Otherwise, on a full disk, that segment would never be sealed and compacted.
+        // The real number of free segments is not known yet. Start with a count that is just high
+        // enough to allow tombstones in the active segment. Otherwise, on a full disk, that segment
+        // would never be sealed and compacted.
         space.lock().free_segment_count =
             space.segments_to_leave_free(AllocationPurpose::Tombstone);
         space

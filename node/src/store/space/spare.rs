@@ -1,17 +1,16 @@
 //! Counts free segments, and sizes the reserve of *spare* segments that only tombstones and
 //! compaction may use.
 //!
-//! Invariant: even when shards and tombstones have used all the space allowed to them, a whole
-//! segment remains for compaction to move records into.
+//! Invariant: one whole segment always remains for compaction to move records into, however much
+//! space shards and tombstones have used.
 
 use super::{AllocationPurpose, SpaceAccounting, State};
 
-/// Sizes the reserve on small disks: one spare segment for every 8 segments. The smaller of this
-/// size and the size from `LARGE_DISK_SPARE_DIVISOR` applies.
+/// A small disk reserves one spare segment for every this many segments. The reserve is capped by
+/// the formula for `LARGE_DISK_SPARE_DIVISOR`.
 const SMALL_DISK_SPARE_DIVISOR: u64 = 8;
-/// Sizes the reserve on larger disks: two spare segments, plus one for every 512 segments. That is
-/// enough to hold the tombstones for a tenth of the disk's shards, even if all shards have the
-/// minimum size.
+/// A large disk reserves two spare segments, plus one for every this many segments. That holds the
+/// tombstones for a tenth of the disk's shards, even if all shards have the minimum size.
 const LARGE_DISK_SPARE_DIVISOR: u64 = 512;
 
 impl<F> SpaceAccounting<F> {
@@ -36,9 +35,11 @@ impl<F> SpaceAccounting<F> {
             * u64::from(self.segment_bytes)
     }
 
-    /// Returns how many free segments an allocation with this purpose must leave. With two or more
-    /// spares, tombstones leave the last spare to compaction. Otherwise tombstone records, which
-    /// take a whole block each, could fill that spare, and no space could be reclaimed.
+    /// Returns how many segments must remain free after an allocation with this purpose.
+    ///
+    /// If there are at least two spares, tombstones leave the last one to compaction. Each
+    /// tombstone record takes a whole block, so they could otherwise fill it, and no space could be
+    /// reclaimed.
     pub(in crate::store) fn segments_to_leave_free(&self, purpose: AllocationPurpose) -> u64 {
         match purpose {
             AllocationPurpose::Shard => self.spare_segment_count(),
@@ -49,7 +50,7 @@ impl<F> SpaceAccounting<F> {
 }
 
 impl<F> State<F> {
-    /// Returns the number of segments that can still be started: recyclable ones, and new files
+    /// Returns the number of free segments. These are the recyclable segments, plus the new files
     /// that fit on the disk.
     pub(in crate::store) fn count_free_segments(&self, space: &SpaceAccounting<F>) -> u64 {
         self.count_free_given_recyclable(space, &self.recyclable_segments())
@@ -70,10 +71,11 @@ impl<F> State<F> {
             + (creatable_segment_count + truncated_count).min(self.creatable_segment_count)
     }
 
-    /// Raises `free_segment_count` if more segments have become free. Only taking a segment lowers
-    /// the count. Writes to the active segment therefore continue while the index temporarily uses
-    /// extra disk space. Counting is slow with many segments, so it is skipped once all spares are
-    /// free.
+    /// Raises `free_segment_count` if more segments have become free.
+    ///
+    /// This never lowers the count, so that writes to the active segment continue while the index
+    /// temporarily uses extra disk space. Counting is slow with many segments, so it is skipped
+    /// once all spares are free.
     pub(in crate::store) fn raise_free_segment_count(&mut self, space: &SpaceAccounting<F>) {
         if self.free_segment_count < space.spare_segment_count() {
             self.free_segment_count = self.free_segment_count.max(self.count_free_segments(space));

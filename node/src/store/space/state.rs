@@ -1,8 +1,10 @@
 //! Lock-protected bookkeeping of a disk's segments.
 //!
-//! Segment files are reused. Each use is a *generation*, with a random `generation_id` and a
-//! position in the log called its `order`. A *head* is the write position in the active segment or
-//! in the next one.
+//! Segment files are reused. Each use is a *generation*. It has a random `generation_id`, and an
+//! `order` that gives its position in the log.
+//!
+//! Records are appended to the *active* segment, while the *next* segment is prepared in advance.
+//! Each of the two has a write position, called its *head*.
 
 use super::AllocationPurpose;
 use crate::disk::BLOCK_BYTES;
@@ -16,24 +18,25 @@ use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
 /// Maximum bytes that compaction moves per flush, unless a single record is longer.
 pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
-/// Bounds on the bytes zeroed ahead of the last record. Within these bounds, the amount grows with
-/// the data on the disk.
+/// Bounds on how much space is zeroed in advance, beyond the last record. Within these bounds, the
+/// amount grows with the data on the disk.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// The maintenance thread gives priority only to zeroing the first half of that range. A compaction
+// The maintenance thread treats only the first half of the zero-ahead range as urgent. A compaction
 // batch larger than that half could wait for space forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
-/// Once the mean record size reaches this value, new space is allocated but not zeroed. Zeroing
-/// writes every byte twice, but saves a file system journal commit on each flush. For large
-/// records, that commit costs less than zeroing.
+/// Once the mean record size reaches this value, new space is allocated but not zeroed.
+///
+/// With zeroing, every byte is written twice, but a flush needs no file system journal commit. For
+/// large records, the journal commit is cheaper than the zeroing.
 const LARGE_RECORD_BYTES: u32 = 256 << 10;
 /// Mean record size below which zeroing resumes. It is lower than `LARGE_RECORD_BYTES`, so that a
 /// mixed load does not keep switching between the two modes.
 const SMALL_RECORD_BYTES: u32 = 16 << 10;
-/// Bytes allocated ahead of large records.
+/// How much space is allocated in advance while records are large.
 const ALLOCATE_AHEAD_BYTES: u32 = 8 << 20;
 /// Maximum number of cached segment files. The least recently opened is evicted first.
 const OPEN_FILES_MAX: usize = 64;
@@ -55,20 +58,19 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) is_full_for_shards: bool,
     /// Whether no segment is available even for moved records or tombstones.
     pub(in crate::store) is_completely_full: bool,
-    /// Cached number of free segments. Recomputed when a segment is taken, and otherwise only ever
-    /// raised.
+    /// Cached number of free segments. It decreases only when a new segment is started.
     pub(in crate::store) free_segment_count: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
     pub(in crate::store) creatable_segment_count: u64,
-    /// Disk usage of the index when it was last complete, which is the space that a rebuild needs.
+    /// Disk usage of the shard index when it was last complete. A rebuild needs this much space.
     /// `None` if the index has been incomplete since startup.
     pub(in crate::store) complete_index_bytes: Option<u64>,
     /// Whether tombstones or moved records are waiting for one of the spare segments reserved for
     /// them.
     pub(in crate::store) needs_spare_segment: bool,
     pub(in crate::store) is_stopping: bool,
-    /// An append is in progress. Initially true, because torn records found by recovery are erased
-    /// first.
+    /// Whether an append is in progress. Initially true, because the appender starts by erasing any
+    /// partly written records that recovery found.
     pub(in crate::store) is_appending: bool,
     /// The index is being replaced for a rebuild, so nothing may be appended.
     pub(in crate::store) is_rebuilding: bool,
@@ -78,8 +80,7 @@ pub(in crate::store) struct State<F> {
     /// The `order` of the segment that was active at the last checkpoint. All records in earlier
     /// segments are durably indexed, except for those in `checkpointed_gap`.
     pub(in crate::store) checkpointed_order: u64,
-    /// The part of the log that is missing from the shard index, until a background scan indexes
-    /// it.
+    /// The part of the log that an index rebuild has not scanned yet.
     pub(in crate::store) gap: Option<UnindexedRange>,
     /// The gap as of the last checkpoint. Anything that the scan has indexed since would be missing
     /// again after a crash.
@@ -132,8 +133,8 @@ pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) file: Arc<F>,
     /// Offset of the next record.
     pub(in crate::store) end_offset: u32,
-    /// End of the space that is ready for records. That space is zeroed and flushed, or only
-    /// allocated while records are large.
+    /// End of the space that is ready for records. That space has been zeroed and flushed. While
+    /// records are large, it has only been allocated.
     pub(in crate::store) ready_end_offset: u32,
     /// End of the usable space. Less than the segment length if the disk ran out of space.
     pub(in crate::store) limit_offset: u32,
@@ -146,8 +147,9 @@ impl<F> WriteHead<F> {
         self.limit_offset / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
-    /// Whether the next segment should be prepared once `bytes` more are appended. This becomes
-    /// true before any writer reaches the tombstone reserve and has to stop.
+    /// Returns whether the next segment should be prepared, assuming that `bytes` more are
+    /// appended. This becomes true early, before any write would reach the tombstone reserve and
+    /// have to wait.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
         let remaining_bytes = self
             .limit_offset
@@ -255,8 +257,8 @@ impl<F> State<F> {
             {
                 AppendLocation::Full
             }
-            // Switch segments even for a tombstone that is not allowed to use the next segment: the
-            // switch seals the active segment, and only a sealed segment can be compacted.
+            // Switch segments even if this is a tombstone that may not use the next segment.
+            // Compaction can process the current segment only once it is no longer active.
             (_, Some(_)) => AppendLocation::NextSegment,
             (Some(head), None) if is_tombstone && record_fits(head, 0) => {
                 active_segment_if_ready(head)
@@ -296,8 +298,8 @@ impl<F> State<F> {
     }
 
     /// Returns how many bytes to zero ahead. The amount grows with the data on the disk. Zeroing
-    /// the maximum on a new disk would delay its first write, and would slow down other disks on
-    /// the same device.
+    /// the maximum on a new disk would delay its first write, and slow down other disks that share
+    /// its physical device.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
         let Some(head) = &self.active_head else {
             return ZERO_AHEAD_BYTES_MIN;
@@ -385,8 +387,8 @@ impl<F> State<F> {
             .max_by_key(|header| header.order)
     }
 
-    /// Records that tombstones in the given segment delete records of the segments with these
-    /// generation ids.
+    /// Notes that the given segment holds tombstones. `generation_ids` identifies the segments that
+    /// hold the deleted records.
     pub(in crate::store) fn add_tombstone_refs(
         &mut self,
         segment_number: u32,
@@ -422,7 +424,7 @@ impl<F> State<F> {
     }
 
     /// Adds a row's record to the live counts, or subtracts it. Ignores a row that points into an
-    /// earlier generation of its segment; an old index may still have such rows.
+    /// earlier generation of its segment. An old index may still have such rows.
     pub(in crate::store) fn update_live_stats(&mut self, row: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(row.payload_bytes as usize) as u64;
         let segment = self.segments.get_mut(&row.segment);
@@ -461,9 +463,11 @@ impl<F> State<F> {
         (self.is_full_for_shards, self.is_completely_full) = (false, false);
     }
 
-    /// Returns the metadata for the next checkpoint. It summarises the segments that changed since
-    /// the last checkpoint, which are then marked as clean. A summary's
-    /// `generations_referenced_by_tombstones` omits generations that have since been recycled.
+    /// Returns the metadata for the next checkpoint, with a summary of each dirty segment. Marks
+    /// those segments as clean.
+    ///
+    /// A summary's `generations_referenced_by_tombstones` omits generations that have since been
+    /// recycled.
     pub(in crate::store) fn take_checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty_segments = std::mem::take(&mut self.dirty_segments);
         let summarise = |segment: &Segment| SegmentSummary {

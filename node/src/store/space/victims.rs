@@ -1,8 +1,8 @@
 //! Selects the segments to compact (the victims).
 //!
-//! Invariant: after the victims' live records have been appended again, fewer segments are in use
-//! than before. This holds even if every new segment ends with unused space too small for the next
-//! record. Compaction therefore terminates, however large records are relative to a segment.
+//! Invariant: compacting the victims reduces the number of segments in use, so compaction
+//! terminates. The selection allows for the space that is wasted at the end of each new segment
+//! when the next record does not fit. The invariant therefore holds for any record size.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
 use super::{Segment, SpaceAccounting, State};
@@ -19,8 +19,8 @@ const VICTIMS_MAX: usize = 16;
 const TOMBSTONE_RECORDS_MAX: usize = 16;
 
 impl<F> SpaceAccounting<F> {
-    /// Returns the maximum bytes that compaction moves per flush, unless a single record is longer.
-    /// The value is small relative to a segment, since a batch must fit into one segment.
+    /// Returns the maximum bytes that compaction moves per flush. A single record may exceed this.
+    /// The value is small relative to a segment, because a batch must fit into one segment.
     pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
         ((self.segment_bytes - FIRST_RECORD_OFFSET) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
@@ -32,7 +32,8 @@ impl<F> SpaceAccounting<F> {
             * TOMBSTONES_PER_RECORD_MAX
     }
 
-    /// Publishes the dead byte count for readers that do not take the lock.
+    /// Caches the number of bytes that are not part of a live record (dead bytes), so that it can
+    /// be read without the lock.
     pub(in crate::store) fn publish_dead_bytes(&self, state: &State<F>) {
         self.dead_bytes
             .store(state.dead_bytes(self), Ordering::Relaxed);
@@ -44,9 +45,11 @@ impl<F> State<F> {
         self.count_free_segments(space) <= space.spare_segment_count() + space.segments_max() / 16
     }
 
-    /// Returns the segments to compact. Only segments for which `is_eligible(generation id, live
-    /// record count)` is true are considered. A segment qualifies if at least half of its bytes are
-    /// dead (not part of a live record). On a nearly full disk, a sixteenth is enough.
+    /// Returns the segments to compact.
+    ///
+    /// A segment qualifies if at least half of its bytes are dead. On a nearly full disk, a
+    /// sixteenth is enough. `is_eligible` can exclude segments. It is called with a segment's
+    /// generation id and live record count.
     pub(in crate::store) fn select_victims(
         &self,
         space: &SpaceAccounting<F>,
@@ -89,7 +92,7 @@ impl<F> State<F> {
             .collect()
     }
 
-    /// Returns the dead bytes in sealed segments that cannot be recycled yet.
+    /// Returns the total dead bytes in `sealed_segments`.
     fn dead_bytes(&self, space: &SpaceAccounting<F>) -> u64 {
         let usable_bytes = u64::from(space.segment_bytes - FIRST_RECORD_OFFSET);
         self.sealed_segments()
@@ -111,8 +114,8 @@ impl<F> State<F> {
     }
 }
 
-/// Returns an upper bound on the size of a segment's longest record, given that each of the other
-/// records takes at least one block.
+/// Returns an upper bound on the size of a segment's longest record. The bound relies on each of
+/// the other records taking at least one block.
 fn longest_record_upper_bound(live_stats: LiveStats) -> u64 {
     let other_records_bytes = live_stats.record_count.saturating_sub(1) * BLOCK_BYTES as u64;
     live_stats

@@ -1,8 +1,8 @@
 //! Garbage collection tests. A *copy* is a shard stored on one particular disk.
 //!
 //! The disks must end up with exactly the copies that the stripe table references, even while
-//! repair runs. Nothing may be deleted while the metadata service may be missing rows, as after a
-//! restore.
+//! repair runs. Nothing may be deleted while the stripe table may be incomplete, for example after
+//! a metadata restore.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
@@ -83,10 +83,10 @@ impl TestCluster {
             if stored_copies == referenced_copies {
                 return;
             }
-            // Check for lost copies only while no slot (one shard position of a placement group) is
-            // moving to another disk. During a move, the shard may not have arrived yet. Also
-            // require an unchanged map epoch, since the balancer may have started moving more
-            // slots.
+            // A slot is one shard position of a placement group. While a slot is moving to another
+            // disk, its shards may not have arrived yet. So check for lost copies only if no slot
+            // is moving. The map epoch must also be unchanged, because the balancer may have
+            // started new moves.
             let no_slot_is_moving = initial_map
                 .groups
                 .iter()
@@ -178,9 +178,9 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             cluster.put_object(number, shard_bytes).await;
         }
         let collectors = cluster.start_collectors();
-        // Create two unreferenced copies. One belongs to an open stripe, which is allocated and may
-        // still be committed. The other is a surplus copy for a committed stripe, like those left
-        // by hedged writes.
+        // Create two unreferenced copies. One belongs to an open stripe, which means that its id is
+        // allocated and it may still be committed. The other is a surplus copy of a committed
+        // stripe's shard, such as a hedged write leaves behind.
         let open_stripe = cluster.lease.allocate_stripe(tenfour_types::MetaGroupId(1));
         cluster.store_orphan(open_stripe.id(), 5).await;
         let committed_stripe = cluster.stripe_rows().await[0].id;
@@ -262,9 +262,9 @@ fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
         cluster.wait_for_stripe_count(15).await;
         cluster.wait_until_repaired().await;
         cluster.wait_until_collected().await;
-        // Mark node 7 out and then up, which moves its placement group slots away and back. Its old
-        // copies are collected once the shards are rebuilt elsewhere, so it is empty when the slots
-        // return.
+        // Mark node 7 out and then up, which moves its placement group slots away and back. Once
+        // its shards are rebuilt elsewhere, its old copies are collected. The node is therefore
+        // empty when the slots return.
         for state in [NodeState::Out, NodeState::Up] {
             let set_node_state = ClusterCommand::SetNodeState {
                 node: NodeId(7),
@@ -303,8 +303,8 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
             other => panic!("{other:?}"),
         };
         // Simulate a metadata service that was wiped or restored. Such a service lacks some
-        // objects, and has a different state mark (a random id that changes on every wipe or
-        // restore).
+        // objects, and has a different state mark. The state mark is a random id that changes on
+        // every wipe or restore.
         let replace_state_mark = async |old_mark: StateMark, new_mark| {
             let command = ClusterCommand::SetStateMark {
                 expected_mark: Some(old_mark.id),
@@ -356,9 +356,8 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         let collectors = cluster.start_collectors();
         wait_for_rounds(&collectors, 1).await;
         drop(collectors);
-        // Keep the same metadata client throughout, as a running node does. After the metadata
-        // service is replaced by an empty one, that client still caches the old service's cluster
-        // map.
+        // Keep the same metadata client throughout, as a running node does. It still caches the old
+        // cluster map after the metadata service is replaced by an empty one.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
         let find_unknown_disk =
             async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();

@@ -1,5 +1,8 @@
-//! Tests that repair restores every shard to its home disk: the disk that the stripe's placement
-//! group assigns to that shard index.
+//! Tests that repair restores every shard to its home disk. A stripe's placement group assigns one
+//! home disk to each shard index.
+//!
+//! A shard that is stored on any other disk is displaced. The stripe's metadata row records its
+//! actual location as an override.
 
 use super::*;
 use std::path::Path;
@@ -133,7 +136,8 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         disk_store.mark_missing(*key);
         let node = &cluster.nodes[&map.node_of(disk_store.id()).unwrap().0].node;
         let repair = node.start_repair(cluster.metadata.clone());
-        // Each attempt reads all surviving shards.
+        // Each repair attempt reads all surviving shards, so `bytes_read` shows how many attempts
+        // have been made.
         let (bytes_per_attempt, mut attempt_times) =
             ((DATA_SHARDS - 1) * rows[0].shard_bytes(), Vec::new());
         for attempt in 1..=3 {
@@ -142,8 +146,8 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             }
             attempt_times.push(Instant::now());
         }
-        // A map change triggers an immediate retry, so the backoff is checked only if the epoch is
-        // unchanged.
+        // A change of the cluster map triggers an immediate retry. Check the backoff only if the
+        // map's epoch is unchanged.
         let is_same_epoch = cluster.metadata.refresh_map().await.unwrap().epoch == map.epoch;
         assert!(
             attempt_times[2] - attempt_times[1] > Duration::from_secs(8) || !is_same_epoch,
@@ -288,8 +292,8 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
         );
         drop(repairs);
 
-        // Take one node out permanently: its shards must be reconstructed, and the other nodes
-        // share the work.
+        // Remove one node permanently. Its shards must be reconstructed, and several of the other
+        // nodes must share that work.
         cluster.stop_node(7).await;
         let mark_out_command = ClusterCommand::SetNodeState {
             node: NodeId(7),
@@ -320,9 +324,9 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
 fn shard_is_rebuilt_despite_wrong_stored_parity() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        // Store a parity shard with wrong contents, but matching checksums, in each stripe. Repair
-        // picks its ten source shards differently for each stripe, and for most stripes they
-        // include the wrong one.
+        // In each stripe, store one parity shard that has wrong contents but valid checksums.
+        // Repair picks different source shards for each stripe, so it reads the wrong shard for
+        // most stripes.
         for number in 0..5 {
             cluster
                 .put_object_with_modified_shards(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1)
@@ -374,7 +378,8 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
             .node_of(first_placement_group.slot(last_data_index).disk)
             .unwrap()
             .0;
-        // While its node is down, the data shard goes to the parity shard's disk.
+        // Mark the data shard's node as down, so that the data shard is stored on the parity
+        // shard's disk.
         cluster
             .set_heartbeats([down_node_number, down_node_number], false)
             .await;
@@ -408,8 +413,8 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
     });
 }
 
-/// Flips a bit in each occurrence of the 64-byte pattern `pattern` in a disk's segments, and returns
-/// the number of occurrences.
+/// Flips one bit in each aligned occurrence of the 64-byte `pattern` in a disk's segment files.
+/// Returns the number of occurrences.
 fn corrupt_matching_bytes(dir: &Path, pattern: &[u8]) -> usize {
     let mut occurrence_count = 0;
     for path in std::fs::read_dir(dir)
@@ -456,7 +461,8 @@ fn damaged_copy_is_rebuilt_in_place() {
         let index = ShardIndex::new(4).unwrap();
         let home_disk = map.home_disk_of(&row, index).unwrap();
         let node_number = map.node_of(home_disk).unwrap().0;
-        // The row does not identify the object, so try the payloads of all objects.
+        // The stripe row does not say which object it belongs to, so search for the payloads of all
+        // objects.
         let corrupted_count: usize = (0..20)
             .map(|number| {
                 corrupt_matching_bytes(
@@ -502,9 +508,8 @@ fn damaged_copy_is_rebuilt_in_place() {
     });
 }
 
-/// Repair verifies the reconstructed shard against its digest, and does not verify the ten source
-/// shards. Only after a mismatch does it verify the sources, and it then rebuilds the corrupt
-/// source too.
+/// Repair normally verifies only the reconstructed shard against its digest. If that check fails,
+/// repair verifies the ten source shards, and also rebuilds the corrupt one.
 #[test]
 fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
     const STRIPE_COUNT: u64 = 8;

@@ -1,5 +1,8 @@
-//! Tests of repair, scrub and garbage collection with 14 nodes in one process, using the real
-//! fabric, disks and metadata service.
+//! Tests of repair, scrub and garbage collection. They run 14 nodes in one process, with the real
+//! transport, disks and metadata service.
+//!
+//! A stripe's placement group assigns a home disk to each shard. If a shard is stored on another
+//! disk, the stripe's metadata row records that location as an override.
 
 mod garbage;
 mod hangs;
@@ -40,8 +43,8 @@ use tenfour_types::{
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time after which a silent node is marked down. It is well above the heartbeat delays on a busy
-/// machine.
+/// A node that sends no heartbeat for this long is marked down. The timeout is well above the
+/// heartbeat delays on a busy machine.
 const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 const ROOT_ACCESS_KEY: &str = "root";
@@ -267,8 +270,8 @@ impl TestCluster {
             .await;
     }
 
-    /// Stops or resumes the nodes' heartbeats, and waits until the map shows the nodes as down or
-    /// up.
+    /// Stops or resumes the nodes' heartbeats, and waits until the cluster map shows the nodes as
+    /// down or up.
     async fn set_heartbeats(&self, node_numbers: [u32; 2], is_alive: bool) {
         for node_number in node_numbers {
             let mut live_nodes = self.live_nodes.lock().unwrap();
@@ -297,8 +300,8 @@ impl TestCluster {
         }
     }
 
-    /// Writes a single-stripe object. If a shard's assigned disk is unusable, the shard is stored
-    /// on the disk of the next shard index. The stripe row records that location as an override.
+    /// Writes a single-stripe object. If a shard's home disk is unusable, the shard is stored on
+    /// the home disk of the next shard index.
     async fn put_object(&mut self, object_number: u64, shard_bytes: usize) {
         self.put_object_with_modified_shards(object_number, shard_bytes, |_| {})
             .await;
@@ -480,16 +483,18 @@ impl TestCluster {
         rows
     }
 
-    /// Waits until no slot (one shard position of a placement group) is moving to another disk, and
-    /// no stripe has an override. Then verifies every shard on its assigned disk. Each check uses
-    /// one snapshot of the cluster map, since the balancer may move more slots at any time.
+    /// Waits until no stripe has an override and no slot is moving to another disk. A slot is one
+    /// shard position of a placement group. Then verifies every shard on its home disk.
+    ///
+    /// Each check uses one snapshot of the cluster map, because rebalancing may move more slots at
+    /// any time.
     async fn wait_until_repaired(&self) {
         let started_at = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
             let rows = self.stripe_rows().await;
-            // Check the slots too, because `redundancy` also counts shards that are still on a
-            // slot's previous disk.
+            // `redundancy` alone is not enough, because it also counts shards that are still on a
+            // moving slot's previous disk.
             let no_slot_is_moving = map
                 .groups
                 .iter()
@@ -518,7 +523,7 @@ impl TestCluster {
         }
     }
 
-    /// Returns a shard that is missing or damaged on its assigned disk, if any.
+    /// Returns a shard that is missing or damaged on its home disk, if any.
     async fn find_missing_shard(
         &self,
         map: &ClusterMap,

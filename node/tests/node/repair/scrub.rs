@@ -1,5 +1,5 @@
-//! Tests of scrub together with repair: one scrub cycle finds every kind of damage, repair rebuilds
-//! the damaged shards, and no intact shard is rewritten.
+//! Tests of scrub together with repair. One scrub cycle must find every kind of damage. Repair must
+//! rebuild the damaged shards, and must not rewrite intact ones.
 
 use super::*;
 use crate::damaged::{flip_bytes, flush_memtables, list_files};

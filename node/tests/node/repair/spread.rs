@@ -1,5 +1,8 @@
-//! Shards that cannot return to their assigned disks are spread over other nodes, so that one node
-//! failure does not lose several shards of a stripe.
+//! Tests that shards which cannot return to their assigned disks are spread over other nodes.
+//! Otherwise one node failure could lose several shards of a stripe.
+//!
+//! A stripe's node tolerance is the number of further node failures that it survives. An override
+//! is the recorded location of a shard that is not on its assigned disk.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
@@ -43,7 +46,8 @@ impl TestCluster {
 fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        // The shards of the down nodes go to disks that already hold a shard of the stripe.
+        // Write while two nodes are down. Their shards go to disks that already hold a shard of the
+        // same stripe.
         cluster.set_heartbeats([3, 9], false).await;
         for (number, shard_bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, shard_bytes).await;
@@ -125,9 +129,11 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
     });
 }
 
-/// While node A is down, its shard is stored on node B, which already holds another shard of the
-/// stripe. A third shard's slot (its position in the placement group) is then moved to node B as
-/// well. The move must not complete until the first shard has returned to node A.
+/// A slot is one shard position of a placement group.
+///
+/// While node A is down, its shard is stored on node B. B then holds two shards of the stripe.
+/// Next, the slot of a third shard is moved to B. That move must not complete until A's shard has
+/// returned to A.
 #[test]
 fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
     run_over_shm(async |provider| {

@@ -1,7 +1,7 @@
 //! Tests of a node with failing, missing or wrong disks.
 //!
-//! A *poisoned* disk has been taken out of service. A disk that cannot be opened in time counts as
-//! *lost*, and is reported in the same way as a poisoned one.
+//! A *poisoned* disk has been taken out of service after a failure. A *lost* disk is one that could
+//! not be opened within a timeout. `watch_poisoned_disks` reports both kinds.
 
 use super::*;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,8 +39,8 @@ fn poisoned_disk_returns_error_and_is_reported() {
         assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         let mut poisoned_disks = node.watch_poisoned_disks();
         assert!(poisoned_disks.borrow_and_update().is_empty());
-        // The disk store zeroes space ahead of its writes. Wait until that has finished, so that
-        // the injected failure hits the flush of the next record.
+        // The disk store pre-zeroes space in the background. Wait until it has finished, so that
+        // the injected failure hits the flush of the next shard.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults {
             flushes_before_failure: Some(0),
@@ -554,8 +554,8 @@ fn locked_disk_is_served_once_released() {
             ..config.disks[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        // Hold the disk's lock. This simulates a killed node process that cannot exit because
-        // another disk hangs.
+        // Hold the disk's lock, as a killed node process does if hung I/O on another disk keeps it
+        // from exiting.
         let superblock_file = std::fs::File::open(locked_dir.join(SUPERBLOCK_FILE_NAME)).unwrap();
         superblock_file.lock().unwrap();
         let node = Node::start(config).await.unwrap();

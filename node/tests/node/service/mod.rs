@@ -1,4 +1,8 @@
-//! Tests of the shard service over the real fabric (both `shm` and `tcp`) and real disks.
+//! Tests of a storage node's shard service, with real disks and the real `shm` and `tcp`
+//! transports.
+//!
+//! A grant gives the peer RDMA write access to a buffer. A staging slot is a buffer on the node
+//! into which a client writes one shard record (a header and the payload).
 
 mod backups;
 mod disks;
@@ -164,9 +168,8 @@ impl TestClient {
             .unwrap();
     }
 
-    /// Writes the bytes produced by `fill_buffer` to one of the node's staging slots, without waiting for
-    /// the response. A staging slot is a buffer into which a peer writes shard records. `fill_buffer`
-    /// returns the number of bytes to write.
+    /// Writes to one of the node's staging slots, without waiting for the response. `fill_buffer`
+    /// produces the data and returns its length.
     async fn write_to_staging_slot(
         &self,
         slot_index: u16,
@@ -191,8 +194,8 @@ impl TestClient {
         );
     }
 
-    /// Returns the staging slot index and the result from the next `Stored` message. Saves the new
-    /// grant (remote write key) that the node issues for that slot.
+    /// Returns the staging slot index and the result from the next `Stored` message. The message
+    /// also carries a new grant for that slot, which is saved for the next write.
     async fn next_store_result(&mut self) -> Option<(u16, Result<(), ShardError>)> {
         match self.next_message().await? {
             FromNode::Stored {
@@ -268,7 +271,7 @@ impl TestClient {
         }
     }
 
-    /// Fetches a whole shard at the given map epoch, and returns only the outcome.
+    /// Fetches a whole shard, sending `epoch` as the client's cluster map epoch. Discards the data.
     async fn fetch_at_epoch(
         &mut self,
         epoch: u64,

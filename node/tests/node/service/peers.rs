@@ -49,7 +49,7 @@ fn requests_are_rejected_on_stale_epoch_or_when_node_is_out() {
         let mut client = fixture.connect_client(provider).await;
         let node = fixture.node();
         let shard_bytes = SHARD_BYTES_MIN;
-        // The test records carry epoch 1.
+        // `store_shard` always sends epoch 1.
         node.set_cluster_map(&map_at_epoch(1, DISK_ID, NodeState::Up));
         assert_eq!(client.store_shard(1, shard_bytes).await, Ok(()));
         node.set_cluster_map(&map_at_epoch(2, DISK_ID, NodeState::Up));
@@ -217,9 +217,9 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 fn disconnected_clients_leak_no_staging_slots() {
     run_over_each_provider(async |provider| {
         let fixture = NodeFixture::start(provider).await;
-        // Each client takes 16 staging slots (buffers for incoming shards), and only 30 MiB of
-        // staging memory is available. If a disconnected client's slots leaked, the next client
-        // would get fewer than 16.
+        // Each client takes 16 staging slots (buffers for incoming shards). The node has only 30
+        // MiB for such slots. If a disconnected client's slots leaked, the next client would get
+        // fewer than 16.
         for round in 0..12_u64 {
             let client = loop {
                 let hello = Hello {

@@ -1,4 +1,7 @@
 //! Tests of storing and fetching shards, including concurrent requests and error responses.
+//!
+//! A client stores a shard by writing its record (header and payload) into a staging slot, which is
+//! a buffer on the node.
 
 use super::*;
 use std::fs::File;
@@ -12,7 +15,7 @@ use tenfour_types::{
     Digest, LeaseId, MetaGroupId, PlacementGroupId, ShardIndex, StripeId, StripeRow,
 };
 
-/// Returns the row of a stripe whose shards are not stored anywhere.
+/// Returns the metadata row of a stripe whose shards are not stored anywhere.
 fn lost_stripe_row() -> StripeRow {
     StripeRow {
         id: StripeId {

@@ -1,6 +1,6 @@
-//! A disk keeps serving requests while its shard index is rebuilt in the background (backfill). It
-//! accepts writes, returns the shards indexed so far, and never reports an unindexed shard as
-//! missing.
+//! Tests that a disk keeps serving requests during a backfill, which rebuilds its shard index in
+//! the background. The disk accepts writes and returns the shards indexed so far. It never reports
+//! an unindexed shard as missing.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::damaged::{retry_until_rebuilt, retry_while_overloaded};
@@ -14,8 +14,8 @@ use tenfour_node::store::{DiskSettings, segment_file_name};
 use tenfour_types::Level;
 use tenfour_types::shard_service::ShardError;
 
-/// Returns faults that slow down reads, so that the rebuild is still running when the test checks
-/// it.
+/// Returns faults that slow down reads, so that the index rebuild is still running when the test
+/// makes its assertions.
 fn slow_read_faults() -> Faults {
     Faults {
         read_delay: Duration::from_millis(60),
@@ -46,7 +46,8 @@ fn delete_shards(
     )
 }
 
-/// Waits for the rebuild, then checks which shards are present and which are absent.
+/// Waits for the index rebuild. Then checks that each shard in `shard_numbers` exists if and only
+/// if `is_present` returns true for it.
 fn assert_shards_after_rebuild(
     disk_store: &TestStore,
     is_present: impl Fn(u64) -> bool,
@@ -156,8 +157,8 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     );
 }
 
-/// Waits until the rebuild has scanned `segment_count` segments. Returns the total number of
-/// segments that the rebuild must scan.
+/// Waits until the index rebuild has scanned at least `segment_count` segments. Returns the total
+/// number of segments that it must scan.
 fn wait_for_scanned_segments(disk_store: &TestStore, segment_count: u64) -> u64 {
     loop {
         let progress = disk_store
@@ -279,8 +280,8 @@ fn unindexed_segment_is_not_reused() {
 
 #[test]
 fn space_is_reserved_for_rebuilding_a_lost_index() {
-    // Until the index is rebuilt, the disk store reserves space for it: 1/64 of the size of the
-    // unindexed segments.
+    // Until the index is rebuilt, the disk store reserves space for it. The reservation is 1/64 of
+    // the size of the unindexed segments.
     let (segment_bytes, spare_segment_count) = (64 << 10, 3);
     let (mut fixture, disk_settings) =
         (DiskFixture::new(), test_disk_settings(segment_bytes, 1000));

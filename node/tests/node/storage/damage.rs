@@ -1,5 +1,8 @@
 //! Tests that every kind of on-disk corruption is detected, and affects only the shard that it
 //! hits.
+//!
+//! Each shard is stored as one record in a segment file. A segment with an unusable header is
+//! *quarantined*: its file is renamed and kept. A *poisoned* disk has been taken out of service.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
@@ -66,8 +69,8 @@ fn flipped_bit_damages_only_its_record() {
                 (Ok(()), Ok(())),
                 "offset {offset_in_record}"
             );
-            // The store must write the repaired shard, and not skip it as a duplicate of the
-            // damaged record.
+            // Store the shard again, as repair would. The write must not be skipped as a duplicate
+            // of the damaged record.
             assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
             assert_eq!(fetch_and_check(&disk_store, 1, shard_bytes), Ok(()));
             assert_eq!(disk_store.status().shards, 3);
@@ -101,8 +104,8 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 8)).unwrap();
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
-    // Make the store write a second copy of shard 1, as compaction or repair would. Then write
-    // shard 2 after it.
+    // Make the disk store write a second record for shard 1, as compaction or repair would. Then
+    // write shard 2.
     disk_store.mark_missing(key(1, shard_bytes));
     assert_eq!(
         (
@@ -118,7 +121,7 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
         .corrupt_file(&segment_file_name(0), |contents| {
             contents[torn_offset..torn_offset + 4096].fill(0);
         });
-    // Restart twice, writing more shards in between. At the second restart the torn copy is no
+    // Restart twice, writing more shards in between. At the second restart the torn record is no
     // longer in the last segment, so recovery does not verify its payload.
     for _ in 0..2 {
         fixture.cut_power(0, None);
@@ -138,8 +141,8 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
 fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
     let shard_bytes = 40_000 / 64 * 64;
     let record_len = record_bytes(shard_bytes);
-    // In the first case, the unreadable block is in the second record's payload. In the second
-    // case, it is in the last record's header.
+    // Test an unreadable block in the second record's payload, and then one in the last record's
+    // header.
     for (offset_from_first_record, affected_shard_number, expected_damaged_keys) in [
         (record_len + 8192, 1, vec![key(1, shard_bytes)]),
         (2 * record_len, 2, vec![]),
@@ -371,7 +374,7 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(store(&disk_store, 1000, SMALL_BYTES), Ok(()));
     drop(disk_store);
-    // Simulate a crash before the next checkpoint.
+    // Simulate a crash before the next checkpoint of the shard index, by restoring the saved index.
     fixture.cut_power(0, Some(&checkpointed_index_dir));
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
@@ -422,8 +425,8 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
             "the error must be classified as data loss: {error}"
         );
     }
-    // Simulate a transient fault: in one segment, the first read of each header copy fails, and the
-    // retries succeed.
+    // Simulate a transient fault in one segment. Its header is stored twice. The first read of each
+    // copy fails, and the retries succeed.
     let disk_store = open_with_failing_reads(1, 2).unwrap();
     assert_eq!(
         (count_lost_shards(&disk_store), count_quarantined_segments()),

@@ -131,8 +131,8 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         store(&disk_store, 2, SMALL_BYTES),
         Err(ShardError::DiskOutOfService)
     );
-    // The device's next flush would succeed, but the disk store must not retry: the failed flush
-    // may have dropped the data.
+    // The device's next flush would succeed. The disk store must not retry, because the failed
+    // flush may have dropped the data.
     let (write_count, flush_count) = fixture.disk.write_and_flush_counts();
     assert_eq!(
         store(&disk_store, 3, SMALL_BYTES),
@@ -258,8 +258,8 @@ fn recovery_flushes_records_left_in_page_cache() {
         "the test requires that the record was not yet flushed when the process died"
     );
     fixture.disk = disk_after_crash;
-    // Delay flushes. Otherwise the store could zero space ahead and flush it, which would also make
-    // the record durable before the power cut.
+    // Delay flushes. Otherwise a flush for background pre-zeroing could make the record durable
+    // before the power cut, even if recovery did not.
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()
@@ -297,8 +297,8 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             panic_on: Some(panicking_operation),
             ..Faults::default()
         });
-        // The job in progress is dropped with the panicking thread, which closes its result
-        // channel. Every other job must get a response. No caller may be left waiting.
+        // No caller may be left waiting. The request in progress is dropped when its thread panics,
+        // which closes its result channel. Every other request must get a response.
         let result_receivers: Vec<_> = (1..200)
             .map(|number| match panicking_operation {
                 DiskOp::Read => start_verify(&disk_store, 0, SMALL_BYTES),
@@ -317,7 +317,7 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
                 .all(|result| *result != Err(RecvTimeoutError::Timeout)),
             "{panicking_operation:?}"
         );
-        // The disk is poisoned first, and stops serving reads shortly afterwards.
+        // After a panic the disk also stops serving reads, but slightly later than it is poisoned.
         for _ in 0..500 {
             if fetch_and_check(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskOutOfService) {
                 break;

@@ -1,5 +1,8 @@
 //! Tests of the disk's shard index. The index only records where each shard is stored, so losing it
 //! must lose no data.
+//!
+//! An index row is the entry for one shard. Rows stay in memory until a checkpoint writes them to
+//! disk. A *poisoned* disk has been taken out of service.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
@@ -122,8 +125,7 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
         &disk_store,
         &present_shard_numbers.iter().copied().collect::<Vec<_>>(),
     );
-    // Reopen the store. The clean close checkpoints the existing rows, while the changes below stay
-    // in memory.
+    // Reopen the store. Closing it checkpoints the existing rows. The changes below stay in memory.
     drop(disk_store);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     let (added_shards, deleted_shards): (Vec<u64>, Vec<u64>) =
@@ -299,8 +301,8 @@ fn descriptor_exhaustion_subprocess() {
     let result_receivers: Vec<_> = (100..300)
         .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
         .collect();
-    // The last write needs a new segment, so it must still be pending. The wait would also expose a
-    // store that wrongly poisons the disk (takes it out of service) for lack of file descriptors.
+    // The last write needs a new segment, so it must still be pending. If the store wrongly
+    // poisoned the disk for lack of file descriptors, the write would fail during this wait.
     assert!(
         result_receivers
             .last()
@@ -351,8 +353,8 @@ fn closed_index_subprocess() {
         },
     )
     .unwrap();
-    // Write enough shards to trigger a checkpoint, which fails and closes the index. On a busy
-    // machine, that can happen before the last write.
+    // Write enough shards to trigger a checkpoint. The checkpoint fails, which closes the index. On
+    // a busy machine, the index can close before the last write.
     let try_store = |number: &u64| {
         let result = store_when_space_is_free(&disk_store, *number);
         assert!(

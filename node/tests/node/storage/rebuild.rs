@@ -1,5 +1,7 @@
-//! Tests that damage anywhere in the index files causes an index rebuild, whether it is found at
-//! startup or by a later read. The disk must stay in service, and no shard may be lost.
+//! Tests that damage anywhere in the shard index files causes an index rebuild, whether it is found
+//! at startup or by a later read. The disk must stay in service, and no shard may be lost.
+//!
+//! The index is stored in fjall, an LSM key-value store.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::damaged::{
@@ -104,8 +106,8 @@ fn index_damaged_anywhere_is_rebuilt() {
     for path in list_files(&intact_index_dir) {
         let relative_path = path.strip_prefix(&intact_index_dir).unwrap().to_owned();
         let file_bytes = path.metadata().unwrap().len();
-        // Also corrupt the section count that follows the `TOC!` marker in each table file of fjall
-        // (the index's LSM store). fjall allocates memory based on that count.
+        // Also corrupt the section count that follows the `TOC!` marker in each fjall table file.
+        // fjall sizes an allocation by that count.
         let toc_marker_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
@@ -137,8 +139,8 @@ fn index_damaged_at_runtime_recovers_automatically() {
     let mut fixture = DiskFixture::new();
     let (mut present_shards, deleted_shards) = populate_disk(&mut fixture);
     let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
-    // Create state that exists only in memory: a shard marked as missing, and a row that is not
-    // checkpointed.
+    // Create state that exists only in memory. Mark one shard as missing, and store another without
+    // a checkpoint.
     disk_store.mark_missing(key(5000, SMALL_BYTES));
     assert_eq!(store(&disk_store, 2000, SMALL_BYTES), Ok(()));
     present_shards.push(2000);
@@ -185,8 +187,9 @@ fn losing_segment_summaries_in_fjall_journal_loses_no_shard() {
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    // Flush only the `rows` keyspace. The rows are then in a table file. The newest segment
-    // summaries (live record and byte counts) are only in fjall's journal.
+    // Flush only the `rows` keyspace, which holds the shard locations, to a table file. The newest
+    // segment summaries then exist only in fjall's journal. A summary counts a segment's live
+    // records and bytes.
     flush_memtables(&fixture.index_dir(), &["rows"]).unwrap();
     let index_dir = fixture.index_dir();
     let journal_path = list_files(&index_dir)

@@ -1,4 +1,7 @@
 //! Tests of full disks, and of reclaiming the space of deleted shards.
+//!
+//! Shards are appended to segment files. A deletion appends a tombstone record. Compaction moves
+//! the live records out of a segment, so that the segment can be reused.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
@@ -29,7 +32,8 @@ fn store_shards(
 }
 
 /// Deletes one shard in a separate request, so that it gets its own tombstone record. Retries until
-/// there is space for the tombstone, which takes seconds, or up to a minute on a busy machine.
+/// there is space for the tombstone. That usually takes seconds, but up to a minute on a busy
+/// machine.
 fn delete_one_with_retries(disk_store: &TestStore, shard_number: u64) {
     let mut result = Err(ShardError::DiskFull);
     for _ in 0..600 {
@@ -70,7 +74,7 @@ fn delete_in_one_request(
     );
 }
 
-/// Waits until compaction is idle, and returns the bytes moved.
+/// Waits until compaction is idle, and returns the total number of bytes that it has moved.
 fn wait_for_compaction(disk_store: &TestStore) -> u64 {
     let mut moved_bytes = disk_store.compaction_moved_bytes();
     for _ in 0..30 {

@@ -1,5 +1,8 @@
-//! Tests which segment headers are read at startup: either all headers, or only those newer than
-//! the last checkpoint. No needed header may be skipped.
+//! Tests of which segment headers are read at startup.
+//!
+//! A checkpoint saves the shard index and a summary of each segment. From cluster feature level 3
+//! on, startup reads only the headers that are newer than the last checkpoint. Below that level, it
+//! reads all headers. It must never skip a header that it needs.
 
 use super::SMALL_BYTES;
 use crate::damaged::list_files;
@@ -35,9 +38,10 @@ const GENERATION_JOURNAL_FILE: &str = "lives";
 
 const DISK_SETTINGS: fn() -> DiskSettings = || test_disk_settings(SEGMENT_BYTES, 1000);
 
-/// Creates a disk and reopens it at `feature_level`. fjall, which stores the index, trims its
-/// preallocated journal file on reopening. Tests can then use the file's length to measure what was
-/// written.
+/// Creates a disk and reopens it at `feature_level`.
+///
+/// The index is stored in fjall, which trims its preallocated journal file when it is reopened.
+/// Tests can then use the length of that file to measure how much was written.
 fn create_at_level(fixture: &DiskFixture, feature_level: Level) -> TestStore {
     drop(create_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
     open_at_level(fixture, feature_level).0
@@ -255,8 +259,8 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     // Wait until the store has preallocated the next segment, so that the checkpoint includes it.
     fixture.wait_until_idle();
     drop(disk_store);
-    // The old release expects a format version 1 summary of each segment: a version byte, followed
-    // by the `order` field of the segment's header.
+    // The old release expects each segment's summary in format version 1. That format starts with a
+    // version byte, followed by the `order` field of the segment's header.
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (segment_number, summary) in (0..).zip(summaries) {

@@ -16,8 +16,8 @@ pub(super) const API_VERSIONS_API_KEY: i16 = 18;
 /// responding immediately and delaying the client's next request. In earlier versions, the broker
 /// delays the response instead.
 const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=7;
-/// Supported versions of the `Metadata` request. From version 4, the request can ask the broker not
-/// to create the topic automatically.
+/// Supported versions of the `Metadata` request. From version 4 on, the request can ask the broker
+/// not to create the topic automatically.
 const METADATA_VERSIONS: RangeInclusive<i16> = 1..=4;
 
 /// The request versions to use with a broker.
@@ -36,8 +36,8 @@ pub(super) struct TopicMetadata {
 
 pub(super) struct ProduceResponse {
     pub(super) error_code: i16,
-    /// How long the broker asks the client to wait before its next request. This says nothing about
-    /// whether the record was stored; only `error_code` does.
+    /// How long the broker asks the client to wait before its next request. Throttling does not
+    /// mean that the record was rejected. Only `error_code` tells whether it was stored.
     pub(super) throttle_time: Duration,
 }
 

@@ -1,6 +1,6 @@
-//! Handles through which a process owns its grants. A grant permits a peer to access a range of
-//! local memory. Memory granted for writing becomes readable locally only after the grant is
-//! *sealed*: revoked, with no WRITE still in progress.
+//! Handles that own grants. A grant permits a peer to access a range of local memory. The owner of
+//! a write grant must *seal* it before reading the memory. Sealing revokes the grant and waits for
+//! any WRITE in progress.
 
 use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKey, GrantTable, GrantedMemory};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
@@ -17,11 +17,11 @@ use std::time::Duration;
 pub struct Unsealed;
 
 /// Allows the peer of one connection to WRITE to one range of a buffer, until the grant is sealed,
-/// dropped or expired.
+/// is dropped or expires.
 ///
 /// The bytes are accessible only through [`Grant::seal`], so they are never read while the peer can
-/// still modify them. Dropping the grant revokes it; the memory returns to the pool once no
-/// operation can access it.
+/// still modify them. Dropping the grant revokes it. The buffer then returns to its pool as soon as
+/// no operation can access it.
 pub struct Grant<S = Unsealed> {
     handle: GrantHandle,
     range: Range<usize>,
@@ -43,8 +43,8 @@ impl Grant<Unsealed> {
         let encrypted_writes = handle.take_encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(GrantedMemory::Writable(buffer))) => Some(buffer),
-            // The buffer always arrives: it is sent when the WRITE in progress ends, or when the
-            // RDMA device has invalidated the key.
+            // This cannot fail in practice. The grant table sends the buffer when the WRITE in
+            // progress ends, or when the RDMA device has invalidated the key.
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
@@ -168,7 +168,8 @@ impl fmt::Debug for DeviceGrant {
     }
 }
 
-/// Grants a range of GPU memory. `allocate_key` obtains the key from the RDMA device.
+/// Grants the peer access to a range of GPU memory. `allocate_key` takes the range's address,
+/// length and access right, and obtains a key from the RDMA device.
 pub(crate) fn grant_gpu_memory(
     table: &Arc<GrantTable>,
     region: &DeviceRegion,

@@ -181,8 +181,9 @@ impl InitiatorQueuePair {
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
         let qp_ex = initiator_state.handles.qp_ex.as_ptr();
-        // SAFETY: the queue pair is live and ready to send. The pending operation owns the memory
-        // until it completes or the queue pair is reset. The transfer owns the address handle.
+        // SAFETY: the queue pair is live and ready to send. The caller keeps the request's memory
+        // alive until the request completes or the queue pair is reset. `destination` keeps the
+        // address handle alive.
         check_return_code(unsafe {
             ibv_wr_start(qp_ex);
             (*qp_ex).wr_id = request.id;

@@ -39,8 +39,8 @@ pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
     pub(super) completion_queue: CompletionQueue,
     pub(super) _domain: Arc<ProtectionDomain>,
-    /// Identifies this initiator's completion queue in the events of the completion channel. The
-    /// `Link` of each transfer that leases this initiator uses it as its id.
+    /// Identifies this initiator's completion queue in the events of the completion channel. A
+    /// transfer that leases this initiator also uses this number as the id of its `Link`.
     pub(super) number: usize,
 }
 
@@ -90,9 +90,9 @@ impl Initiator {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale_completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
         while self.completion_queue.poll(&mut stale_completions) > 0 {}
-        // Arm the queue only after draining it. Arming requests a single event. Otherwise a
-        // completion of the previous transfer could raise that event before the new transfer
-        // listens for it.
+        // Arm the queue only after draining it, because arming requests just one event. A leftover
+        // completion from the previous transfer could otherwise raise that event before the new
+        // transfer listens for it.
         self.completion_queue.arm()?;
         self.queue_pair.activate(port)
     }

@@ -1,7 +1,7 @@
 //! A `Link` is one queue pair to a third-party client. It tracks the outstanding operations and
 //! their completions.
 //!
-//! Every operation requests a completion, which is matched to it by work request id. Threads may
+//! Every operation is signaled, and its work request id identifies its completion. Threads may
 //! therefore post in any order. The first failure closes the queue pair and flushes all outstanding
 //! operations, as the device itself does.
 //!
@@ -76,7 +76,7 @@ pub(super) struct Link {
     immediate_notify: Notify,
     local_gid: Gid,
     psn: u32,
-    /// Must be dropped before `domain`.
+    /// Must be dropped before `protection_domain`.
     transport: Transport,
     protection_domain: Arc<ProtectionDomain>,
     domain_state: Arc<ForeignDomainState>,

@@ -1,20 +1,23 @@
 //! Implements `crate::foreign`: queue pairs for third-party ("foreign") clients. These queue pairs
 //! are connected manually instead of through the RDMA connection manager.
 //!
-//! A `ForeignDomain` consists of one device, one protection domain and one memory pool, which is
-//! registered for local access only. Each queue pair has its own completion queue, so that no queue
-//! pair can starve another. All completion queues signal one completion channel. A task waits on
-//! that channel and passes each event to the `Link` that tracks the queue pair's operations
-//! ([`link`]).
+//! A `ForeignDomain` consists of one device, one protection domain and one memory pool. The pool is
+//! registered for local access only.
+//!
+//! For each queue pair, a `Link` ([`link`]) tracks the outstanding operations. Each queue pair has
+//! its own completion queue, so that none can starve another. All completion queues signal one
+//! completion channel. A task waits on that channel and passes each event to its `Link`.
 //!
 //! [`port`] selects a queue pair's source GID, and [`queue_pair`] moves the queue pair to the
-//! ready-to-send state. mlx5 devices ([`mlx5`]) also support the dynamically connected (DC)
-//! transport. Each transfer to a remote DC endpoint (a DC target) leases a queue pair from
-//! [`initiator_pool`].
+//! ready-to-send state.
+//!
+//! mlx5 devices ([`mlx5`]) also support the dynamically connected (DC) transport. A DC queue pair,
+//! called an initiator, can reach any remote DC endpoint (a DC target). Each transfer leases one
+//! from [`initiator_pool`].
 //!
 //! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
-//! first. Only then are its operations' memory, its completion queue and its protection domain
-//! released. Resources that the device fails to release are leaked rather than freed.
+//! before its operations' memory, its completion queue and its protection domain are released.
+//! Resources that the device fails to release are leaked rather than freed.
 
 mod address;
 mod initiator;
@@ -61,8 +64,8 @@ use transport::Transport;
 #[derive(Clone)]
 pub struct ForeignDomain(Arc<ForeignDomainState>);
 
-/// The state behind a `ForeignDomain`, shared with its queue pairs. Fields are in drop order: each
-/// resource is declared before the resources that it depends on.
+/// The state behind a `ForeignDomain`, shared with its queue pairs. Each field is declared before
+/// the fields that it depends on, so that it is dropped first.
 pub(super) struct ForeignDomainState {
     initiator_pool: Arc<InitiatorPool>,
     device: OpenDevice,
@@ -304,8 +307,8 @@ impl ForeignDomainState {
         Ok(())
     }
 
-    /// Creates and registers the `Link` for a queue pair. The completion task then passes it every
-    /// event that is tagged with `link_id`.
+    /// Creates and registers the `Link` for a queue pair. The completion task then passes every
+    /// event that is tagged with `link_id` to that `Link`.
     fn add_link(
         self: &Arc<Self>,
         link_id: usize,

@@ -1,10 +1,11 @@
 //! Device ports, and selection of a queue pair's source GID.
 //!
 //! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID
-//! reveals only the family. For IPv4 and global IPv6 peers, we select RoCE v2, which all known
-//! clients use. For link-local peers, we select the port's first link-local GID, preferring RoCE
-//! v1. That GID is normally at index 0. The test clients of AMD's hipObject library also use index
-//! 0.
+//! reveals only the family. We therefore choose the version that clients are known to use:
+//!
+//! - For IPv4 and global IPv6 peers, we select RoCE v2, which all known clients use.
+//! - For link-local peers, we select the port's first link-local GID, preferring RoCE v1. That GID
+//!   is normally at index 0, which the test clients of AMD's hipObject library also use.
 
 use super::super::context::Context;
 use super::super::device::SYSFS_DEVICES_DIR;
@@ -56,7 +57,7 @@ impl Port {
     }
 
     /// Returns the port, or `None` if it is not active or has no GIDs. `address` selects the
-    /// preferred source GID, but only on Ethernet, where GIDs contain IP addresses.
+    /// preferred source GID. It has no effect on InfiniBand, where GIDs contain no IP addresses.
     pub(super) fn query_if_active(
         context: Context,
         port_number: u8,
@@ -175,9 +176,9 @@ fn address_to_gid(address: IpAddr) -> [u8; 16] {
 fn query_port(context: Context, port_number: u8) -> io::Result<ibv_port_attr> {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_port_attr>() };
-    // SAFETY: the context is open. The exported `ibv_query_port` takes the struct's legacy layout,
-    // and so fills in only a prefix of `attributes`. The wrapper in `verbs.h` casts the pointer in
-    // the same way.
+    // SAFETY: the context is open. The library's `ibv_query_port` symbol takes an older, shorter
+    // version of the struct, and fills in only that prefix of `attributes`. The wrapper in
+    // `verbs.h` casts the pointer in the same way.
     check_return_code(unsafe {
         ibv_query_port(
             context.0.as_ptr(),

@@ -1,11 +1,10 @@
-//! A reliable connected queue pair that this module moves through its states itself, without the
-//! RDMA connection manager. The states are INIT, ready to receive (RTR), ready to send (RTS) and
-//! error.
+//! A reliable connected (RC) queue pair that is connected without the RDMA connection manager. This
+//! module performs the state transitions itself. The states are INIT, ready to receive (RTR), ready
+//! to send (RTS) and error.
 //!
-//! Its parameters match those of the publicly available S3-over-RDMA clients, which allow only one
-//! outstanding READ (`max_rd_atomic`) in each direction. As in those clients, each end uses its
-//! port's active MTU as the path MTU. Retry counts stay below 7, because Soft-RoCE treats 7 as
-//! infinite.
+//! The parameters match those of the publicly available S3-over-RDMA clients. They allow only one
+//! outstanding READ (`max_rd_atomic`) in each direction, and each end uses its port's active MTU as
+//! the path MTU. Retry counts stay below 7, because Soft-RoCE treats 7 as infinite.
 //!
 //! Invariant: the queue pair is destroyed exactly once, before its completion queue and protection
 //! domain. An `RwLock` ensures that no thread is posting to it at that time.
@@ -31,7 +30,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(super) const SENDS_MAX: u32 = 16;
 /// Maximum number of outstanding receives.
 pub(super) const RECEIVES_MAX: u32 = 4;
-/// The `min_rnr_timer` code for 0.64 ms: how long the peer waits after a receiver-not-ready NAK.
+/// How long the peer waits after a receiver-not-ready NAK, as a `min_rnr_timer` code. 12 means 0.64
+/// ms.
 const RNR_TIMER_CODE: u8 = 12;
 const HOP_LIMIT: u8 = 64;
 
@@ -168,8 +168,8 @@ impl ManualQueuePair {
     pub(super) fn post(&self, request: WorkRequest) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        // SAFETY: a live queue pair; the memory is owned by the pending operation until its
-        // completion, or until the queue pair is destroyed.
+        // SAFETY: the queue pair is live. The caller keeps the memory alive until the request
+        // completes or the queue pair is destroyed.
         let result = unsafe { post_work_requests(handle.0, &[request]) };
         result.map_err(|_| io::ErrorKind::ConnectionReset.into())
     }

@@ -1,5 +1,6 @@
-//! Holds and releases the memory window and registrations of a grant (a peer's permission to access
-//! a memory range). See [`window`](super::window) for how grants are enforced.
+//! Holds and releases the device resources of a grant. A grant permits a peer to access a memory
+//! range, and consists of a memory window, a registration, or both. See [`window`](super::window)
+//! for how grants are enforced.
 //!
 //! Invariant: a grant's revocation callback runs exactly once, and only after its window has been
 //! invalidated or deallocated. No thread waits for the callback while holding a lock.
@@ -16,8 +17,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tenfour_types::Scaled;
 
-/// If a grant is dropped while its window bind is in flight, and the bind does not complete within
-/// this time, the connection fails.
+/// How long a dropped grant waits for the work request that binds its window. If the request has
+/// not completed by then, the connection fails.
 const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The device resources that give a peer access to one granted range. Dropping this value revokes
@@ -28,8 +29,8 @@ pub(super) struct GrantResources {
     /// A registration for this grant alone, if the device needs one. It is deregistered after the
     /// memory window is released.
     pub(super) region: Option<MemoryRegion>,
-    /// If the range is in externally owned memory (`adopted_memory`): the registration that the
-    /// window is bound to. The registration is dropped after the window and before the memory.
+    /// The registration that the window is bound to, if the range is in externally owned memory
+    /// (`adopted_memory`). It is dropped after the window and before the memory.
     pub(super) adopted_memory_registration: Option<Arc<AdoptedMemoryRegistration>>,
     pub(super) adopted_memory: Option<Arc<AdoptedMemory>>,
 }
@@ -87,9 +88,9 @@ impl DevicePermission for GrantResources {
         let Some(link) = link.filter(|_| key.is_some()) else {
             return drop(closing_window);
         };
-        // An invalidation that is queued behind in-flight READs, WRITEs or SENDs can take a long
-        // time. Busy-wait for it only if no such request is in flight. Otherwise the task that
-        // polls completions finishes the revocation.
+        // Busy-wait for the invalidation only if no READ, WRITE or SEND is in flight, because
+        // waiting behind one can take a long time. Otherwise the task that polls completions
+        // finishes the revocation.
         if link.post_invalidation(closing_window).is_none()
             && link.state.lock().posted_data_request_count == 0
         {

@@ -1,14 +1,14 @@
-//! Handling of incoming operations and failed completions.
+//! Handles incoming operations and failed completions.
 //!
 //! Each posted receive has its own message buffer, called a slot. Received data is copied out of
-//! the slot, and the receive is reposted immediately. The peer spends one flow-control credit per
-//! receive. Messages wait in `receive_queue` until the application reads them, and credits are
-//! returned only while that queue has space. If the application falls behind, the peer runs out of
-//! credits and must wait.
+//! the slot, and the receive is reposted immediately.
+//!
+//! The peer spends one flow-control credit per receive. Messages wait in `receive_queue` until the
+//! application reads them, and credits are returned only while that queue has space. If the
+//! application falls behind, the peer runs out of credits and must wait.
 //!
 //! When the local device denies a peer's access, the only local sign is that the posted receives
-//! are flushed. So if a queue pair is in the error state although no local operation failed, a
-//! request from the peer caused the error.
+//! are flushed. A flush without any failed local operation is therefore blamed on the peer.
 
 use super::state::{Phase, State};
 use super::{RECEIVE_FLAG, VerbsLink};
@@ -26,25 +26,24 @@ use std::io;
 pub(in crate::verbs) const DATA_RECEIVE_COUNT: u32 = 64;
 /// Credits are returned to the peer once this many receives have been consumed.
 ///
-/// Two kinds of message need no credit: credit returns and the connection's final message (`Bye`).
-/// Up to `DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD` credit returns can be in flight. Spare receives
-/// beyond `DATA_RECEIVE_COUNT` are posted for these messages.
+/// A credit return is itself a message, but needs no credit. Nor does the connection's final
+/// message (`Bye`). Both use spare receives, which are posted in addition to `DATA_RECEIVE_COUNT`.
+/// Up to `DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD` credit returns can be in flight.
 const CREDIT_RETURN_THRESHOLD: u32 = 16;
 const _: () = assert!(
     DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVE_COUNT
 );
 
 enum ParsedReceive {
-    /// A message fragment other than the last.
     Fragment,
     Complete(Received),
     Bye(Bye),
     CreditsOnly,
 }
 
-/// Counts a receive that the peer consumed. Returns `None` if the peer had no credit for it.
-/// Receives are reposted immediately, so only this check limits the amount of data that this end
-/// buffers for a peer.
+/// Counts a receive that the peer consumed. Returns `None` if the peer had no credit for it. This
+/// is the only limit on the data that this end buffers for a peer, because receives are reposted
+/// immediately.
 fn charge_peer_credit(state: &mut State) -> Option<()> {
     state.owed_credits += 1;
     (state.owed_credits <= DATA_RECEIVE_COUNT).then_some(())
@@ -209,8 +208,8 @@ impl VerbsLink {
     }
 
     /// Handles a failed work request on the send queue. `is_data_request` is true if the request
-    /// belongs to the application's oldest outstanding operation. It is false for a control
-    /// request, such as a window bind or a credit return.
+    /// belongs to one of the application's operations, which is then the oldest outstanding one. It
+    /// is false for a control request, such as a window bind or a credit return.
     pub(super) fn on_send_failed(&self, completion_status: status::Type, is_data_request: bool) {
         let error = match completion_status {
             status::IBV_WC_WR_FLUSH_ERR => {

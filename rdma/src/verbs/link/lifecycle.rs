@@ -122,7 +122,6 @@ impl VerbsLink {
         self.fail(ConnectionError::Operation(error), error);
     }
 
-    /// Releases all device resources.
     fn destroy(&self) {
         self.device_qp.move_to_error_state();
         self.pair.grants.revoke_all_on_device();
@@ -189,8 +188,8 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
 }
 
 async fn tear_down(link: &Arc<VerbsLink>) {
-    // Wait for the `Bye` to be sent. A timeout means that the peer is not receiving; the peer then
-    // sees only the disconnect.
+    // Wait for the `Bye` to be sent. A timeout means that the peer is not receiving, so it will see
+    // only the disconnect.
     let _ = timeout(
         BYE_TIMEOUT.scaled(),
         poll_until(link, || link.state.lock().bye_state != ByeState::Pending),

@@ -1,9 +1,11 @@
-//! Posts queued work requests to the device, in order and from one thread at a time. The requests
-//! of one `ibv_post_send` call form a chain. Posting stops when the send queue is full or the
-//! flow-control credits run out. Each credit stands for one receive that the peer has posted.
+//! Posts a connection's queued work requests to the RDMA device, in order and from one thread at a
+//! time. A chain is the list of requests that one `ibv_post_send` call posts.
+//!
+//! Posting stops when the send queue is full or the flow-control credits run out. Each credit
+//! allows this end to consume one receive that the peer has posted.
 //!
 //! On a software RDMA device, such as Soft-RoCE, the thread that posts a request also copies its
-//! data, so large chains are posted through `spawn_blocking`.
+//! data. Large chains are therefore posted through `spawn_blocking`.
 //!
 //! Invariant: a work request is added to `posted_requests` before it is passed to the device.
 
@@ -75,8 +77,8 @@ impl VerbsLink {
             let mut state = self.state.lock();
             for _ in posted_count..chain.len() {
                 if let Some(posted_request) = state.posted_requests.pop_back() {
-                    // The request was not executed. If it was a window invalidation, `retire` keeps
-                    // the window in `windows_to_deallocate`, and teardown deallocates it.
+                    // The request was not executed. If it was to invalidate a memory window,
+                    // `retire` adds that window to `windows_to_deallocate` for connection teardown.
                     drop(state.retire(posted_request, false));
                 }
             }
@@ -105,9 +107,9 @@ impl VerbsLink {
                     state.is_credit_return_queued = false;
                     match self.take_owed_credits(state) {
                         0 => {
-                            // No credits can be returned: a SEND already carried them, or the
-                            // receive queue has filled meanwhile. The connection's task retries
-                            // once the queue has space.
+                            // Either an earlier SEND already returned the credits, or the receive
+                            // queue is now full. In the latter case, the connection's background
+                            // task retries once the queue has space.
                             self.task_notify.notify_one();
                             continue;
                         }
@@ -283,8 +285,8 @@ impl VerbsLink {
         });
     }
 
-    /// Takes the credits owed to the peer, to return them in the header of an outgoing SEND.
-    /// Returns 0 while the receive queue is full, so that the peer has to wait.
+    /// Takes the credits owed to the peer, which the caller puts in the header of an outgoing SEND.
+    /// Returns 0 while the application's receive queue is full, so that the peer stops sending.
     fn take_owed_credits(&self, state: &mut State) -> u16 {
         if !self.pair.receive_queue.has_space() {
             return 0;
@@ -298,8 +300,8 @@ impl VerbsLink {
         header: Header,
         payload: &[u8],
     ) -> WorkRequestKind {
-        // SAFETY: this send slot (a registered message buffer) was free, and the request owns it
-        // until completion.
+        // SAFETY: a send slot is a registered message buffer. This one was free, and the request
+        // owns it until completion.
         let written_bytes = unsafe {
             self.message_slots
                 .fill(send_slot, [&header.encode(), payload])

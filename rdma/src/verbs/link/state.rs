@@ -1,7 +1,11 @@
-//! The state of a connection, under one lock: queued and posted work requests, credits and phase.
+//! The mutable state of an RDMA connection (a link), which one lock protects.
 //!
-//! Invariant: `posted_requests` is in posting order, and `oldest_posted_request_number` is the request
-//! number of its first entry.
+//! An operation is a READ, WRITE or message that the application submits. It is carried out by one
+//! or more data work requests. Control work requests manage the connection itself, for example by
+//! returning flow-control credits.
+//!
+//! Invariant: `posted_requests` is in posting order, and its entries have consecutive request
+//! numbers.
 
 use super::closing::ClosingWindow;
 use crate::Remote;
@@ -35,13 +39,14 @@ pub(super) struct State {
     /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
     pub(super) is_posting: bool,
     pub(super) free_send_slots: Vec<usize>,
-    /// Flow-control credits: how many more of the peer's posted receives this end may consume.
+    /// Flow-control credits. This end may consume this many more of the receives that the peer has
+    /// posted.
     pub(super) send_credits: u32,
-    /// Number of consumed local receives whose credits have not been returned to the peer.
+    /// Credits still to be returned to the peer, one for each local receive that it has consumed.
     pub(super) owed_credits: u32,
     pub(super) is_credit_return_queued: bool,
-    /// When the oldest queued operation started to wait for a credit. `None` unless the lack of a
-    /// credit is the only thing that blocks the operation.
+    /// When the oldest queued operation started to wait for a credit. Set only while nothing else
+    /// blocks that operation.
     pub(super) credit_wait_started_at: Option<Instant>,
     /// Number of receives posted to the device.
     pub(super) posted_receive_count: usize,
@@ -97,7 +102,7 @@ pub(super) enum ControlRequest {
 
 /// A work request that is outstanding on the device.
 pub(super) struct PostedRequest {
-    /// When this request completes, all operations up to this sequence number are complete.
+    /// Once this request completes, so have all operations up to this sequence number.
     pub(super) completes_through_sequence: u64,
     pub(super) operation_sequence: u64,
     pub(super) send_slot: Option<usize>,
@@ -145,8 +150,8 @@ impl State {
         self.posted_requests.is_empty() && self.posted_receive_count == 0 && !self.is_posting
     }
 
-    /// Returns whether a completion is still expected for any data request. Ignores requests that
-    /// were posted after the last signalled one, because they produce no completion.
+    /// Returns whether the device will still report the completion of any data request. Requests
+    /// posted after the last signalled one are ignored, because they produce no completion.
     pub(super) fn expects_operation_completion(&self) -> bool {
         let mut requests_up_to_last_signalled = self
             .posted_requests
@@ -159,9 +164,9 @@ impl State {
 }
 
 impl State {
-    /// Releases the resources of a work request that is no longer on the device. If the request
-    /// invalidated a window, returns that window. The caller must call `finish` on the window
-    /// without holding the state lock.
+    /// Call this once a work request has left the device. If the request invalidated a memory
+    /// window, returns that window. The caller must then call `finish` on it, without holding the
+    /// state lock.
     pub(super) fn retire(
         &mut self,
         posted_request: PostedRequest,
@@ -186,8 +191,8 @@ impl State {
             .into_iter()
             .filter_map(|request| match request {
                 ControlRequest::Unbind(window) => Some(window),
-                // The binding was never posted, so mark it completed to unblock any thread that
-                // waits for it.
+                // The bind request was never posted. Mark it as completed, to unblock any thread
+                // that waits for it.
                 ControlRequest::Bind(binding) => {
                     binding.mark_completed();
                     None

@@ -1,19 +1,20 @@
-//! Remote access permissions (grants), enforced by the RDMA device. Each grant is a type 2 memory
-//! window bound to exactly one range, one queue pair and one access right.
+//! Implements grants with memory windows, so that the RDMA device enforces them. A grant permits
+//! the peer to access one memory range. Its type 2 memory window is bound to exactly that range,
+//! one queue pair and one access right.
 //!
-//! A work request on the connection itself binds the window. A message that is posted later
-//! therefore cannot reach the peer before the window is bound. However, the peer may learn the
-//! grant's key through another channel, so `open_window` also waits briefly for the bind to
-//! complete.
+//! The window is bound by a work request on the connection's own queue pair. A message that is
+//! posted later therefore cannot reach the peer before the window is bound. However, the peer may
+//! learn the grant's key through another channel, so `open_window` also waits briefly for the bind
+//! to complete.
 //!
 //! Another work request (`IBV_WR_LOCAL_INV`) invalidates the window. Once that request completes,
 //! no access is in progress, and no new access can succeed. The window is then reused for a later
 //! grant on the same connection.
 //!
-//! Windows are allocated during connection setup, reused, and freed only during teardown. On
-//! hardware, allocating or freeing a window is a firmware command, which takes longer than a small
-//! transfer. See `mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c`,
-//! which both call the kernel.
+//! Windows are allocated during connection setup and freed only during teardown. On hardware,
+//! allocating or freeing a window takes a firmware command, which is slower than a small transfer.
+//! See `mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c`, which both
+//! call the kernel.
 //!
 //! A closed connection executes no work requests. Its windows are therefore deallocated instead of
 //! invalidated. Deallocation blocks until accesses in progress have finished.
@@ -35,8 +36,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long to busy-wait for a window's bind or invalidation to complete. An idle device needs less
-/// time than this.
+/// How long to busy-wait for a window's bind or invalidation to complete. An idle device finishes
+/// within this time.
 const WINDOW_SPIN_TIMEOUT: Duration = Duration::from_micros(50);
 /// `WINDOW_SPIN_TIMEOUT` for software devices, where a kernel thread does the work.
 const WINDOW_SPIN_TIMEOUT_SOFTWARE: Duration = Duration::from_millis(5);
@@ -68,7 +69,8 @@ impl VerbsLink {
     }
 
     /// Grants the peer read or write access to exactly `bytes` bytes at `address`. The range lies
-    /// in the buffer pool, or in `adopted_memory` (externally owned memory) if that is given.
+    /// in `adopted_memory`, which is externally owned. If that is `None`, it lies in the buffer
+    /// pool.
     pub(crate) fn open_window(
         &self,
         address: u64,
@@ -116,9 +118,9 @@ impl VerbsLink {
             .adopted_memory
             .as_ref()
             .is_some_and(|memory| memory.dma_buf().is_some());
-        // Windows cannot be bound to a DMA-BUF, because the kernel rejects the window-binding
-        // access flag when it registers a DMA-BUF (`UVERBS_METHOD_REG_DMABUF_MR` in
-        // uverbs_std_types_mr.c).
+        // Windows cannot be bound to a DMA-BUF, because the kernel does not accept
+        // `IBV_ACCESS_MW_BIND` when it registers one. See `UVERBS_METHOD_REG_DMABUF_MR` in
+        // uverbs_std_types_mr.c.
         let grant_method = if is_dma_buf {
             GrantMethod::Region
         } else {
@@ -226,8 +228,8 @@ impl VerbsLink {
         }
     }
 
-    /// Queues the invalidation of a window, and returns `None`. If the connection has ended, the
-    /// device executes no more requests, so the window is handed back to the caller instead.
+    /// Queues the invalidation of a window, and returns `None`. If the connection has ended,
+    /// returns the window instead, because the device executes no more requests.
     pub(super) fn post_invalidation(&self, closing_window: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();

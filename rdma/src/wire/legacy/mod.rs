@@ -33,11 +33,11 @@ pub(crate) struct EphemeralKeyPair {
 }
 
 impl EphemeralKeyPair {
-    /// Generates a key pair with the kernel's random number generator. A user-space generator would
-    /// repeat the parent's sequence in a forked process.
+    /// Generates a key pair with the kernel's random number generator. After a fork, a user-space
+    /// generator would produce the same keys in the parent and the child.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
-        // Also avoid AWS-LC's generator because its initial seeding is slow. It would delay even
-        // connections that end up unencrypted.
+        // AWS-LC's generator is also slow to seed, which would delay even connections that end up
+        // unencrypted.
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
         let private_key = PrivateKey::from_private_key(&X25519, &*seed)?;

@@ -1,24 +1,26 @@
-//! The format of encrypted records that the release at commit be64bb09 uses in place of TLS. In the
-//! layout below, each field starts with its byte offset, and sizes in bytes are in parentheses.
+//! Encrypts a byte stream for peers that run the legacy release (commit be64bb09), which has no
+//! TLS. The stream is a sequence of records, each encrypted separately. All numbers are
+//! little-endian.
 //!
 //! ```text
-//! 0 plain-text length (4), 1 to 16,384   4 AES-256-GCM ciphertext   … tag (16)
-//!
-//! nonce     = 0 (4) ‖ record number in this direction, from 0 (8); the length is the associated data
-//! key       = expand(secret, "key"), 32 bytes; every 2^20 records, secret = expand(secret, "next") and the key is derived again
+//! record = plaintext length (4 bytes; 1 to 16,384) ‖ AES-256-GCM ciphertext ‖ tag (16 bytes)
+//! nonce  = 4 zero bytes ‖ record number in this direction (8 bytes; starts at 0)
+//! AAD    = the plaintext length
+//! key    = expand(secret, "key"), 32 bytes
 //! ```
 //!
-//! All numbers are little-endian. A modified, replayed, dropped or reordered record fails
-//! authentication and ends the stream. Records are limited to 16 KiB so that each stays in a core's
-//! L1 cache while it is copied, encrypted and copied again. Because keys rotate, no key encrypts
-//! more than 16 GiB.
+//! After every 2^20 records, `secret` is replaced by `expand(secret, "next")`, and the key is
+//! derived again. No key therefore encrypts more than 16 GiB.
+//!
+//! A modified, replayed, dropped or reordered record fails authentication and ends the stream.
+//! Records are limited to 16 KiB so that each stays in a core's L1 cache while it is copied,
+//! encrypted and copied again.
 
 use crate::wire::keys::RecordKeys;
 use aws_lc_rs::aead::Aad;
 use std::io;
 use std::ops::Range;
 
-/// Maximum plain-text length of a record.
 pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = 4;
 const TAG_BYTES: usize = 16;
@@ -71,8 +73,8 @@ impl Sealer {
         consumed_bytes
     }
 
-    /// Finishes the record at `out[start..]`: fills in its header, encrypts it in place and appends
-    /// the tag.
+    /// Finishes the record that starts at `record_start` in `out`. Fills in its header, encrypts it
+    /// in place and appends the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
     fn finish_record(&mut self, out: &mut Vec<u8>, record_start: usize, plaintext_len: usize) {
         let (header, (key, nonce)) = (
@@ -112,8 +114,10 @@ impl Opener {
     }
 
     /// Returns the next decrypted bytes without consuming them, like `BufRead::fill_buf`. The slice
-    /// is empty only at end of stream. `receive` reads the available ciphertext from the stream,
-    /// and its errors are propagated. After `WouldBlock`, the call can be retried.
+    /// is empty only at end of stream.
+    ///
+    /// Calls `receive` to read ciphertext from the stream, and propagates its errors. After
+    /// `WouldBlock`, the call can be retried.
     pub fn fill(
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
@@ -130,7 +134,7 @@ impl Opener {
         Ok(&self.buffer[self.plaintext_range.clone()])
     }
 
-    /// Marks the first `bytes` bytes of the slice that [`Opener::fill`] returned as consumed.
+    /// Consumes the first `bytes` bytes of the slice that [`Opener::fill`] returned.
     pub fn consume(&mut self, bytes: usize) {
         self.plaintext_range.start =
             (self.plaintext_range.start + bytes).min(self.plaintext_range.end);

@@ -1,8 +1,9 @@
-//! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
+//! Browser sign-in through an identity provider, using the authorization code flow with PKCE
+//! (OpenID Connect Core, RFC 6749 and RFC 7636).
 //!
-//! Each sign-in attempt has one secret. The OAuth `state`, the `nonce` and the PKCE code verifier
-//! are three different hashes of that secret. Knowing one of them reveals neither the secret nor
-//! the other two.
+//! Each sign-in attempt has one random secret. The OAuth `state`, the `nonce` and the PKCE code
+//! verifier are three different hashes of that secret. Knowing one of them reveals neither the
+//! secret nor the other two.
 
 use super::fetch::{self, FormPost, ProviderResource};
 use super::jwt::UnverifiedToken;
@@ -33,12 +34,12 @@ impl SignInError {
         ))
     }
 
-    /// Too many concurrent sign-ins.
     pub fn busy() -> Self {
         Self("Too many concurrent sign-ins. Try again in a few seconds".to_owned())
     }
 
-    /// The browser's cookie is missing, or does not match the provider's callback.
+    /// The browser's sign-in cookie is missing, or belongs to a different attempt than the
+    /// provider's callback.
     pub fn expired() -> Self {
         Self(
             "This sign-in attempt has expired, or the browser does not accept cookies. Start again"
@@ -82,7 +83,7 @@ impl From<ProviderError> for SignInError {
 #[derive(Clone, Debug)]
 pub struct OAuthClient {
     pub id: String,
-    /// `None` for a public client.
+    /// `None` for a public OAuth client, which has no secret.
     pub secret: Option<Token>,
 }
 
@@ -211,7 +212,7 @@ impl OAuthClient {
                 "the provider's response has no ID token; check that the provider supports the `openid` scope",
             )
         })?;
-        // Check only the nonce here. STS verifies the rest of the token when the console page
+        // Check only the nonce here. STS verifies the rest of the token later, when the web console
         // exchanges it for credentials. STS cannot check the nonce, because it does not know about
         // the sign-in attempt.
         let token = UnverifiedToken::parse(&response_body.id_token)
@@ -225,7 +226,6 @@ impl OAuthClient {
     }
 }
 
-/// Percent-encodes a form value.
 fn encode_form_value(value: &str) -> String {
     percent_encode(value).replace('/', "%2F")
 }

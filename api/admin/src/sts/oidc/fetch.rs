@@ -1,13 +1,13 @@
-//! HTTP client for identity providers.
+//! HTTP client for OpenID Connect identity providers (issuers).
 //!
-//! The destination of a request is not trusted. Any principal that may create providers can choose
-//! the destination. A provider can also choose it, through its discovery document or its DNS
-//! records. The following rules prevent server-side request forgery:
+//! The destination of a request is not trusted. Anyone who may register a provider with IAM can
+//! choose it. A provider can also choose it, through its discovery document or its DNS records. The
+//! following rules prevent server-side request forgery:
 //!
 //! - HTTPS is required, unless both the provider's URL and the requested URL are on localhost.
-//! - A host may resolve to a loopback or link-local address only if the provider is on localhost,
-//!   or `local_identity_providers` is set. The check applies to the resolved addresses, not to host
-//!   names.
+//! - Loopback and link-local addresses (local addresses) are allowed only if the provider is on
+//!   localhost, or if `local_identity_providers` is set. This check applies to the resolved
+//!   addresses, not to host names.
 //! - Redirects are not followed.
 //! - The gateway never passes a provider's raw response to its own clients. It extracts only public
 //!   keys and the ID token of the user who is signing in.
@@ -32,17 +32,17 @@ use tokio::time::timeout;
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Timeout for a whole request, including the response body.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of a host's addresses to try.
+/// Maximum number of resolved addresses to try per host.
 const ADDRESSES_MAX: usize = 4;
 /// Timeout for connecting. Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for the DNS lookup when a proxy is used and local addresses are allowed. In that case a
-/// failed lookup is not an error, because the proxy can resolve the name itself.
+/// Timeout for the DNS lookup when the request would go through an HTTP proxy and local addresses
+/// are allowed. A failed lookup is not an error then, because the proxy can resolve the name
+/// itself.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FetchError {
-    /// The URL is not allowed.
     #[error(
         "{0} is not allowed: an identity provider's URL must use HTTPS and a remote host, unless both the URL and the \
          provider are on this machine"
@@ -68,11 +68,11 @@ pub struct FormPost {
 /// The resource requested from a provider.
 #[derive(Clone, Copy)]
 pub enum ProviderResource<'a> {
-    /// The discovery document.
+    /// The OpenID Connect discovery document, which lists the provider's endpoints.
     Discovery,
-    /// The signing keys.
+    /// The public keys with which the provider's tokens are verified (JWKS).
     SigningKeys,
-    /// Posts this form, for example to the token endpoint, and fetches the response.
+    /// The response to a POST of this form, for example to the token endpoint.
     Form(&'a FormPost),
 }
 
@@ -112,9 +112,9 @@ async fn fetch_with_lookup(
     let fetch_future = async {
         let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_on_localhost;
         let pinned_addresses = if !forbids_local_addresses && is_proxied(&uri) {
-            // If the name resolves to a local address, restrict the client to the resolved
-            // addresses. The client then bypasses the proxy. Otherwise, pass no addresses, and let
-            // the proxy resolve the name.
+            // The proxy cannot reach this machine's local addresses. If the name resolves to one,
+            // pin the client to the resolved addresses, which bypasses the proxy. Otherwise, pin
+            // nothing, and let the proxy resolve the name.
             let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), dns_lookup)
                 .await
                 .ok()
@@ -206,7 +206,7 @@ async fn send_request(
         request = request.header(header::AUTHORIZATION, token);
     }
     let response = client.send(request.body(Full::new(body))?).await?;
-    // Redirects are not followed, so they are errors too.
+    // Any other status is an error. That includes redirects, which are not followed.
     if response.status() != StatusCode::OK {
         return Err(HttpError::Status(response.status()));
     }

@@ -1,5 +1,5 @@
-//! Settings for connections to identity providers, which OpenID Connect calls issuers: the allowed
-//! addresses, the trusted CA, and the bearer token to send.
+//! Settings for connections to identity providers, which OpenID Connect calls issuers. The settings
+//! determine which addresses are allowed, which CA is trusted, and which bearer token is sent.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -11,7 +11,7 @@ use tenfour_outbound::http_client::{HttpClient, HttpClientOptions, port};
 use tenfour_outbound::tls_client::{self, TlsClientError};
 use tokio::task::{JoinError, spawn_blocking};
 
-/// Why a provider's connection settings cannot be used.
+/// Why an identity provider's connection settings cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IssuerError {
     /// `url` or `jwks_url` is not an HTTP or HTTPS URL.
@@ -29,13 +29,13 @@ pub enum IssuerError {
     /// The token file is empty, or not a valid header value.
     #[error("the identity provider's token file {0} does not contain a token: it is empty, or has invalid characters")]
     InvalidTokenFile(PathBuf),
-    /// The task that reads the files panicked or was cancelled.
+    /// The background task that reads the CA file or the token file panicked or was cancelled.
     #[error(transparent)]
     Task(#[from] JoinError),
 }
 
-/// Connection settings for one identity provider. These settings do not make the cluster trust the
-/// provider's tokens; for that, the provider must also be registered with IAM.
+/// Connection settings for one identity provider. These settings alone do not make the cluster
+/// trust the provider's tokens. The provider must also be registered with IAM.
 #[derive(Clone, Debug, Default)]
 pub struct IdentityProviderConfig {
     /// The issuer's URL.
@@ -44,7 +44,8 @@ pub struct IdentityProviderConfig {
     pub ca_file: Option<PathBuf>,
     /// File with a bearer token to send when fetching the discovery document and the signing keys.
     pub token_file: Option<PathBuf>,
-    /// URL from which to fetch the signing keys, bypassing discovery.
+    /// URL from which to fetch the signing keys. If unset, the URL is taken from the provider's
+    /// discovery document.
     pub jwks_url: Option<String>,
 }
 
@@ -54,8 +55,8 @@ impl IdentityProviderConfig {
         self.url.trim_end_matches('/') == issuer_url.trim_end_matches('/')
     }
 
-    /// Checks the URLs and reads the files, so that a mistake is reported at startup. Performs
-    /// blocking I/O.
+    /// Checks the URLs and reads the CA and token files, so that configuration errors are reported
+    /// at startup. Performs blocking I/O.
     pub fn validate(&self) -> Result<(), IssuerError> {
         let keys_url = self.jwks_url.as_ref().unwrap_or(&self.url);
         for url in [&self.url, keys_url] {
@@ -141,15 +142,16 @@ impl Issuer<'_> {
         Ok(build_task.await??)
     }
 
-    /// Returns the `Authorization` header for a GET of `uri`, or `None` if no token should be sent.
+    /// Returns the `Authorization` header for a GET of `uri`, or `None` if no bearer token should
+    /// be sent.
     ///
-    /// A discovery document can point to any host. The token is therefore sent only to:
+    /// A provider's discovery document can point to any host. The token is therefore sent only to:
     ///
     /// - the issuer's own origin, or
-    /// - an HTTPS host that is verified against the configured `ca_file`.
+    /// - an HTTPS host whose certificate is verified against the configured `ca_file`.
     ///
-    /// Kubernetes needs the second case, because the `jwks_uri` in its discovery document contains
-    /// the API server's IP address.
+    /// Kubernetes needs the second case, because the `jwks_uri` in its discovery document names the
+    /// API server by IP address.
     pub(super) async fn bearer_header_for(
         self,
         uri: &Uri,

@@ -1,9 +1,9 @@
 //! Parses and verifies the signed JSON Web Tokens of identity providers (RFC 7515, 7519), and
 //! parses the providers' keys (RFC 7517).
 //!
-//! The algorithm that a token names is accepted only if the verification key supports it. An
-//! attacker therefore cannot make the gateway use a public RSA key as an HMAC secret. Unsigned
-//! tokens are rejected for the same reason.
+//! A token's header names its signature algorithm. That algorithm is accepted only if the
+//! verification key supports it. An attacker therefore cannot make the gateway use a public RSA key
+//! as an HMAC secret. No key supports the algorithm `none`, so unsigned tokens are rejected too.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 
 /// Maximum token length. Matches the AWS limit.
 pub const TOKEN_BYTES_MAX: usize = 20_000;
-/// Maximum number of keys per provider.
+/// Maximum number of keys per provider. Further keys are ignored.
 const KEYS_MAX: usize = 100;
 
 pub type Claims = Map<String, Value>;
@@ -106,7 +106,7 @@ pub struct InvalidSignature;
 /// A public key of a provider.
 pub struct VerificationKey {
     id: Option<String>,
-    /// The only algorithm that the key may be used with, if its JWK specifies one.
+    /// The only algorithm that the key may be used with, if the provider specifies one.
     required_algorithm: Option<String>,
     /// The algorithms that the key's type and curve support.
     supported_algorithms: &'static [Algorithm],
@@ -128,7 +128,8 @@ struct Jwk {
     y: Option<String>,
 }
 
-/// Parses a JWK set, skipping keys of unsupported types and keys not meant for signatures.
+/// Parses a JSON Web Key Set. Skips keys of unsupported types and keys that are not meant for
+/// signatures. Returns `None` if the set itself is malformed.
 pub fn parse_key_set(document: &[u8]) -> Option<Vec<VerificationKey>> {
     #[derive(Deserialize)]
     struct JwkSet {

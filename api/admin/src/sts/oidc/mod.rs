@@ -2,8 +2,8 @@
 //! audience and subject.
 //!
 //! A provider's signing keys are located through its discovery document, and cached for an hour. A
-//! token signed with an unknown key triggers a refresh. Because unauthenticated clients can send
-//! such tokens, each provider's keys are refreshed at most once every ten seconds.
+//! token signed with an unknown key triggers a refresh. Unauthenticated clients can send such
+//! tokens, so each provider's keys are refreshed at most once every ten seconds.
 
 pub mod code_flow;
 mod fetch;
@@ -27,9 +27,9 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long keys are cached.
+/// How long a provider's signing keys are cached.
 const KEYS_TTL: Duration = Duration::from_secs(3600);
-/// Minimum interval between key fetches, successful or not.
+/// Minimum interval between attempts to fetch one provider's keys.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of providers whose keys are cached. This equals IAM's limit on the number of
 /// providers.
@@ -219,9 +219,9 @@ impl SigningKeyCache {
             return cache.clone();
         }
         if caches.len() >= CACHED_PROVIDERS_MAX {
-            // `CACHED_PROVIDERS_MAX` equals IAM's limit on providers. A full map that lacks this
-            // provider must therefore contain deleted providers. Clear the whole map; keys are
-            // fetched again on demand.
+            // `CACHED_PROVIDERS_MAX` equals IAM's limit on providers. The map is full without this
+            // provider, so some of its entries must belong to deleted providers. Clear the whole
+            // map. The keys are fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
@@ -280,8 +280,8 @@ struct DiscoveryDocument {
 /// document.
 async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, ProviderError> {
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
-        // The operator configured `jwks_url`, so it is trusted like the issuer's own URL. It may
-        // therefore be on localhost, and may receive the bearer token.
+        // The operator configured `jwks_url`, so treat it as the issuer's own URL. It may therefore
+        // be on localhost, and may receive the issuer's bearer token, if one is configured.
         Some(jwks_url) => {
             fetch::fetch_resource(
                 jwks_url,

@@ -1,6 +1,6 @@
-//! Delivers S3 server access logs. The buffered lines of a logged bucket (the source) are stored as
-//! objects in its target bucket. The objects are written through the regular PUT path, on behalf of
-//! the source bucket's owner, who must also own the target bucket.
+//! Delivers S3 server access logs. The log lines of a source bucket are buffered, and then stored
+//! as objects in the configured target bucket. The objects are written through the regular PUT
+//! path, on behalf of the source bucket's owner. That user must also own the target bucket.
 
 use super::{AccessLogBuffer, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::datetime_from_ms;
@@ -27,8 +27,8 @@ const DATE_PATH_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]/
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
-/// Flushes the buffered lines every `interval`, whenever a `LogStream` reaches the flush threshold,
-/// and once more at shutdown.
+/// Flushes the buffered lines every `interval`, and once more at shutdown. Also flushes early when
+/// the lines for one log object (a `LogStream`) reach the size threshold.
 pub async fn run_delivery_loop(
     backend: &dyn Backend,
     log_buffer: &AccessLogBuffer,

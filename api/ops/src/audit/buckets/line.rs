@@ -12,8 +12,7 @@ use time::macros::format_description;
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[day]/[month repr:short]/[year]:[hour]:[minute]:[second] +0000");
 
-/// Maps each query parameter that selects a subresource to that subresource's name in the log's
-/// operation field.
+/// Maps a subresource's query parameter to the name that the log's operation field uses for it.
 const SUBRESOURCE_LOG_NAMES: [(&str, &str); 31] = [
     ("uploads", "UPLOADS"),
     ("delete", "MULTI_OBJECT_DELETE"),
@@ -57,7 +56,7 @@ pub struct AccessLogEntry<'a> {
     pub client_ip: Option<IpAddr>,
     pub requester_id: Option<&'a str>,
     pub request_id: &'a str,
-    /// The operation name, as returned by [`operation_name`].
+    /// The operation in Amazon's log format, such as `REST.GET.OBJECT`.
     pub operation: &'a str,
     /// The object key as it appears in the request path.
     pub key: Option<&'a str>,
@@ -107,8 +106,10 @@ impl AccessLogEntry<'_> {
             truncate(url, FIELD_BYTES_MAX)
         );
         let mut line = String::with_capacity(512);
-        // Writing to a `String` cannot fail. The host id, access point and `aclRequired` fields are
-        // always `-`.
+        // Writing to a `String` cannot fail.
+        //
+        // Three fields of Amazon's format are always `-`: host id, access point ARN and
+        // `aclRequired`.
         let _ = writeln!(
             line,
             "{} {} [{formatted_time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
@@ -150,7 +151,7 @@ fn truncate_header(text: Option<&str>) -> Option<Cow<'_, str>> {
     text.map(|text| truncate(text, SHORT_FIELD_BYTES_MAX))
 }
 
-/// Escapes a space-delimited field.
+/// Escapes a field that is delimited by spaces.
 fn escape_unquoted(text: Option<&str>) -> Cow<'_, str> {
     escape_field(text, |character| character == ' ' || character == '"')
 }

@@ -1,5 +1,6 @@
-//! S3 server access logging. Each gateway buffers log lines in Amazon's format. It then stores the
-//! lines of a logged bucket (the source) as objects in the configured target bucket.
+//! S3 server access logging. A bucket that has logging enabled is a source bucket. Each gateway
+//! buffers the log lines of a source bucket in Amazon's format, and then stores them as objects in
+//! the configured target bucket.
 //!
 //! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and new lines
 //! are dropped while the buffer is full.
@@ -27,8 +28,8 @@ const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of the buffered lines of one `LogStream`, so that a busy bucket leaves space for
 /// the others.
 const STREAM_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
-/// When a log stream's buffered lines reach this size, all streams are flushed without waiting for
-/// the delivery interval.
+/// When the buffered lines of one `LogStream` reach this size, all streams are flushed without
+/// waiting for the next periodic delivery.
 const FLUSH_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// The destination of a bucket's access logs.
@@ -70,13 +71,15 @@ impl LogTarget {
     }
 }
 
-/// Identifies a log stream: the lines that are buffered together and delivered in the same object.
+/// Identifies a log stream. The lines of one stream are buffered together, and delivered in the
+/// same object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct LogStream {
     source_bucket: BucketName,
     source_owner: String,
     target: LogTarget,
-    /// For `ByEventTime`: the day of the requests, counted from the Unix epoch.
+    /// The day of the requests, in days since the Unix epoch. Set only with
+    /// `LogKeyFormat::ByEventTime`.
     event_day: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Derives policy condition keys from an HTTP request.
+//! Derives the condition keys of IAM and bucket policies from an HTTP request.
 
 use crate::query::Query;
 use crate::request::headers::joined_header_values;
@@ -27,8 +27,8 @@ const QUERY_CONDITION_KEYS: [(&str, &str); 4] = [
 /// carry the attribute in the body, not in headers.
 const BODY_ATTRIBUTE_SUBRESOURCES: [&str; 3] = ["tagging", "retention", "legal-hold"];
 
-/// The source of a request's condition keys: the request as the client sent it, before it is
-/// rewritten for the S3 library (`s3s`).
+/// The request data from which condition keys are derived. It is captured as the client sent it,
+/// before the request is rewritten for the S3 library (`s3s`).
 pub struct HttpConditionSource {
     headers: HeaderMap,
     uri: Uri,
@@ -49,8 +49,10 @@ enum SignatureType {
 }
 
 impl HttpConditionSource {
-    /// Copies the parts of a request that condition keys are derived from. `is_rdma_control_request` marks
-    /// an S3-over-RDMA control request, whose headers do not describe the transferred object.
+    /// Copies the parts of a request that condition keys are derived from.
+    ///
+    /// `is_rdma_control` is true for an HTTP request that controls an RDMA transfer. The headers of
+    /// such a request do not describe the transferred object.
     pub fn new(
         parts: &Parts,
         signature: &SignatureKind,
@@ -90,13 +92,14 @@ impl HttpConditionSource {
         })
     }
 
-    /// Whether a condition key may be derived from a header. The header must describe the client,
-    /// or the operation must use it. Otherwise a client could satisfy a policy with a header that
-    /// has no effect.
+    /// Whether a condition key may be derived from a header. This is allowed only if the header
+    /// describes the client or affects the operation. Otherwise a client could satisfy a policy by
+    /// sending a header that has no effect.
     fn is_condition_header(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,
-            // A form uses fields instead of headers.
+            // An RDMA control request's headers do not describe the object, and a form upload uses
+            // fields instead of headers.
             _ if self.is_rdma_control_request || self.signature_type == SignatureType::Form => {
                 false
             }
@@ -167,7 +170,8 @@ impl ConditionSource for HttpConditionSource {
         let mut headers = self.headers.clone();
         let mut query_sha256 = None;
         if self.signature_type == SignatureType::PresignedV4 {
-            // Ignore errors: a request whose parameters cannot be merged is rejected elsewhere.
+            // Treat the `x-amz-*` query parameters of a presigned URL as headers. Errors can be
+            // ignored here, because such a request is rejected elsewhere.
             let _ = merge_amz_parameters(&mut headers, &query);
             query_sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
         }

@@ -1,6 +1,6 @@
-//! Normalises `x-amz-copy-source` for the S3 library (s3s). Amazon S3 decodes `+` as a space (a
-//! literal plus is `%2B`) and accepts unencoded non-ASCII characters, so both are percent-encoded
-//! here.
+//! Normalises `x-amz-copy-source` for the S3 library (s3s). Amazon S3 decodes `+` in this header as
+//! a space, and accepts unencoded non-ASCII characters. s3s does neither, so this module rewrites
+//! `+` to `%20` and percent-encodes non-ASCII bytes.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};

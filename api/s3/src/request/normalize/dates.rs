@@ -12,9 +12,9 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// The date headers, each with a flag: whether to ignore the header if its date is invalid (RFC
-/// 9110, section 13.1.3). The flag is false for conditions that must not be skipped, such as those
-/// on a CopyObject's source.
+/// The date headers, as (name, ignore if invalid). RFC 9110, section 13.1.3, requires an invalid
+/// `If-Modified-Since` to be ignored. The flag is false for preconditions that must not be skipped,
+/// such as those on a CopyObject's source.
 const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),
@@ -80,7 +80,8 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
     let mut text = text.trim().to_owned();
     match text.as_bytes() {
         [_, _, _, _, b'-', _, _, b'-', _, _] => text.push_str("T00:00:00"),
-        // strftime's `%z` omits the colon from the offset, even if the time uses colons.
+        // Add the colon to a UTC offset such as `+0100`. strftime's `%z` omits it, even if the time
+        // has colons.
         [
             ..,
             b'+' | b'-',

@@ -35,8 +35,8 @@ const XML_SUBRESOURCES: [&str; 16] = [
     "website",
 ];
 
-/// Request extension that holds the tags of a CreateBucket request as a standalone `Tagging`
-/// document, because s3s drops them when it parses the request.
+/// Request extension that holds the tags of a CreateBucket request, as a standalone `Tagging`
+/// document. The tags are saved here because s3s drops them when it parses the request.
 #[derive(Clone)]
 pub struct BucketTags(pub String);
 
@@ -64,12 +64,11 @@ pub fn has_xml_body(parts: &Parts) -> bool {
 }
 
 /// Reads the request's XML document, and normalises it for s3s. Digests and signatures are checked
-/// against the original bytes. Elements that s3s does not support are saved in the request's
-/// extensions.
+/// before normalisation. Elements that s3s does not support are saved in the request's extensions.
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
-    // s3s hides the cause of a read failure, so assume a signature mismatch. If the body failed for
-    // another reason, the HTTP handler replaces this error with the one recorded in `BodyState`.
+    // s3s hides the cause of a read failure, so assume a signature mismatch. Any other cause has
+    // been recorded in the request's `BodyState`, and the HTTP handler reports that error instead.
     let read_result = request.input.store_all_limited(max_bytes).await;
     let original_xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {

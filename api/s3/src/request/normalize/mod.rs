@@ -34,8 +34,8 @@ use tenfour_ops::attributes::RETAIN_UNTIL_HEADER;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
-/// This header is stored with objects, but `unparsable_header_names` never hides it from s3s. [`dates`]
-/// normalises it instead.
+/// `Expires` is stored with objects, but is an exception in `unparsable_header_names`. If s3s
+/// cannot parse it, [`dates`] rewrites or removes it.
 const EXPIRES_HEADER: &str = "expires";
 
 /// Returns the canonical spelling of a value, or `None` to leave the value unchanged. For a query
@@ -73,14 +73,16 @@ fn remove_if_empty(value: &str) -> Option<String> {
     value.is_empty().then(String::new)
 }
 
-/// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty.
-/// Dropping an empty copy source or RDMA header would make a PUT store an empty object.
+/// Returns whether an `x-amz-*` header must be kept even when empty. User metadata may legitimately
+/// be empty. Without its copy source or RDMA header, a PUT would be taken for the upload of an
+/// empty object.
 pub fn is_significant_when_empty(name: &str) -> bool {
     name.starts_with(USER_METADATA_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
-/// Returns the headers in the canonical form that operations and policies read, or `None` if the
-/// headers are already canonical.
+/// Returns the headers in canonical form, or `None` if they already are. Canonical form has no
+/// insignificant empty `x-amz-*` headers, and has `HEADER_REWRITES` applied. Operations and
+/// policies both read this form.
 pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     // The closure returns `None` to keep a header, `Some(None)` to remove it, and `Some(Some(_))`
     // to replace its value.
@@ -150,8 +152,9 @@ pub fn mark_for_normalization(parts: &mut request::Parts, has_xml_body: bool) {
     }
 }
 
-/// Returns the names of the headers that are stored with an object, but that s3s would reject.
-/// Hiding them from s3s is safe, because the stored values come from `CanonicalHeaders`.
+/// Returns the names of the headers that are stored with an object, but that s3s would reject. They
+/// can safely be removed from the request, because the values to store come from
+/// `CanonicalHeaders`.
 fn unparsable_header_names(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
@@ -191,8 +194,8 @@ pub fn cloned_canonical_headers(extensions: &Extensions) -> Option<HeaderMap> {
         .map(|canonical_headers| canonical_headers.0.clone())
 }
 
-/// An s3s route that normalises the requests that [`mark_for_normalization`] has marked, and
-/// forwards them to the inner service without their signature.
+/// An s3s route for the requests that [`mark_for_normalization`] has marked. It normalises each
+/// request, strips its signature, and forwards it to the inner service.
 pub struct NormalizingRoute(pub S3Service);
 
 #[async_trait::async_trait]

@@ -1,10 +1,12 @@
-//! Parses request XML and rewrites it for the S3 library (s3s): strips namespace prefixes and
-//! attributes, and preserves text.
+//! Rewrites request XML into a form that the S3 library (s3s) can parse. Namespace prefixes and all
+//! attributes are removed. Text is preserved.
 //!
-//! The parser is lenient where the meaning is unambiguous. Object keys may contain characters that
-//! XML 1.0 excludes, so the parser accepts those characters, both raw and as character references.
-//! It also accepts a byte order mark, UTF-16, and whitespace around numbers, booleans and ETags.
-//! Anything ambiguous is rejected.
+//! The parser rejects anything ambiguous, but is otherwise lenient. It accepts:
+//!
+//! - characters that XML 1.0 excludes, raw or as character references, because object keys may
+//!   contain them;
+//! - UTF-16, and a byte order mark;
+//! - whitespace around numbers, booleans and ETags.
 
 use super::dates;
 use crate::errors::{self, Rejection};
@@ -21,8 +23,8 @@ use tenfour_ops::transient::TransientChecksumKind;
 /// Maximum size of the rewritten document. Rewriting can enlarge a document: each `&` in CDATA
 /// becomes `&amp;`.
 const OUTPUT_BYTES_MAX: usize = 8 << 20;
-/// Pairs of a legacy root element name and the name that s3s expects. Older SDKs name the root
-/// after the API's type or parameter.
+/// Root element names that older SDKs send, each paired with the name that s3s expects. Those SDKs
+/// name the root after a type or parameter in the API model.
 const LEGACY_ROOT_NAMES: [(&str, &str); 10] = [
     ("BucketLifecycleConfiguration", "LifecycleConfiguration"),
     ("BucketVersioningConfiguration", "VersioningConfiguration"),
@@ -98,8 +100,8 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     text.ok_or_else(|| malformed_xml_error("the document is not valid UTF-8 or UTF-16"))
 }
 
-/// Resolves one of the five predefined entities or a numeric reference, including characters that
-/// XML 1.0 excludes.
+/// Resolves one of XML's five predefined entities, or a numeric character reference. Unlike XML
+/// 1.0, this allows references to control characters.
 fn resolve_entity(entity_name: &str) -> Result<Cow<'static, str>, Rejection> {
     let code_point =
         entity_name
@@ -213,8 +215,8 @@ fn normalize_element_name(local_name: &[u8], is_root: bool) -> Result<String, Re
         .to_owned())
 }
 
-/// Normalises a leaf element's text for s3s. Surrounding whitespace is kept only in free text, such
-/// as keys.
+/// Normalises a leaf element's text for s3s. Values of a known type, such as numbers and dates, are
+/// trimmed. Free text, such as an object key, keeps its surrounding whitespace.
 fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection> {
     let trimmed_text = text.trim();
     let invalid_value_error = |problem: &str| {

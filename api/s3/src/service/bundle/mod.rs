@@ -1,10 +1,11 @@
 //! Bundle requests (`POST /BUCKET?bundle`), which return many objects as one tar stream. The API is
-//! that of the Tigris object store.
+//! compatible with the Tigris object store.
 //!
 //! Keys are looked up in batches of a few hundred. Each key is authorized and audited as a GET. A
-//! background task writes the archive only as fast as the client reads it. If an error occurs after
-//! the HTTP status line was sent, the connection is closed, so that the client cannot mistake a
-//! truncated archive for a complete one.
+//! background task writes the archive only as fast as the client reads it.
+//!
+//! If an error occurs after the HTTP status line was sent, the connection is closed. The client
+//! therefore cannot mistake a truncated archive for a complete one.
 
 mod output;
 mod request;
@@ -52,9 +53,9 @@ use tokio::time::timeout;
 
 /// Number of keys that are looked up together.
 const KEYS_PER_LOOKUP: usize = 256;
-/// Maximum duration of a response, the same as in Tigris. An open object cannot be
-/// garbage-collected, so this also limits how long a slow client can keep overwritten or deleted
-/// data on disk.
+/// Maximum duration of a response, the same as in Tigris. An object's data cannot be
+/// garbage-collected while the bundle has it open. This timeout therefore also limits how long a
+/// slow client can keep deleted data on disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Memory budget for all bundles in progress, excluding object data in the gateway's buffer pool.
 const MEMORY_BUDGET_BYTES: u64 = 1 << 30;
@@ -75,8 +76,8 @@ pub fn is_bundle_request(parts: &Parts, rules: &RequestRules) -> bool {
         && !host::addresses_object(parts, rules)
 }
 
-/// Handles bundle requests as a custom route of the s3s crate, which has already verified the
-/// request's signature.
+/// Handles bundle requests, as a custom route of the S3 library (s3s). s3s verifies the request's
+/// signature before it calls the route.
 pub struct BundleRoute {
     operations: Operations,
     access_key_usage: KeyUsageRecorder,
@@ -254,8 +255,9 @@ impl Bundle {
         batch::open_many(&*self.backend, reads, self.customer_key.as_ref()).await
     }
 
-    /// Checks that every object can be opened. `open_errors` has one entry for each key that was already
-    /// looked up. The remaining objects are opened and immediately closed.
+    /// Checks that every object can be opened. `open_errors` holds the outcomes for the first keys,
+    /// which the caller has already opened. The remaining objects are opened here and immediately
+    /// closed.
     ///
     /// Returns `None` if all objects exist, and otherwise a 404 response that lists the missing
     /// keys. Any other error takes precedence and is returned as `Err`.

@@ -1,6 +1,6 @@
-//! The response body of a bundle request (`POST ?bundle`, which returns many objects as one tar
-//! archive). Splits the archive into chunks, compresses them, and passes them to the connection. At
-//! most three chunks are in memory.
+//! Streams the response body of a bundle request (`POST ?bundle`), which returns many objects as
+//! one tar archive. The archive is split into chunks, which are optionally compressed and then
+//! passed to the connection. At most three chunks are in memory at a time.
 
 use super::request::Compression;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 const CHUNK_BYTES: usize = 256 << 10;
 const TRAILER_NAMES: &str = "x-tigris-bundle-count, x-tigris-bundle-bytes, x-tigris-bundle-skipped";
 
-/// The values of the response's trailers.
+/// Totals for the whole archive. They are sent as HTTP trailers after the body.
 #[derive(Default)]
 pub(super) struct BundleTotals {
     pub(super) object_count: usize,
@@ -25,7 +25,8 @@ pub(super) struct BundleTotals {
     pub(super) skipped_count: usize,
 }
 
-/// Writes the response body. If it is dropped before [`BundleWriter::finish`], the response is aborted.
+/// Writes the response body. Dropping the writer before [`BundleWriter::finish`] aborts the
+/// response.
 pub(super) struct BundleWriter {
     pending_chunk: Vec<u8>,
     compressor: Option<Compressor>,

@@ -90,7 +90,8 @@ impl BundleOptions {
 /// Rejects query parameters that would otherwise be silently ignored, such as `versionId`.
 pub(super) fn check_query(query: Option<&str>) -> Result<(), Rejection> {
     let is_supported = |name: &str| {
-        // Every name other than `bundle` and `x-id` is a parameter of presigned URLs.
+        // Some SDKs add `x-id`. Apart from that and `bundle`, these are the parameters of presigned
+        // URLs.
         matches!(
             name,
             "bundle" | "x-id" | "AWSAccessKeyId" | "Expires" | "Signature"

@@ -1,6 +1,8 @@
-//! Writes the headers of a POSIX (pax) tar archive whose members are all regular files.
+//! Writes the headers of a POSIX (pax) tar archive for a bundle, which is a multi-object download.
+//! Each object becomes one archive entry (a member), and every member is a regular file.
 //!
-//! Invariant: every member can be extracted to a file of its own within the extraction directory.
+//! Invariant: extracting the archive gives each key its own file, and writes nothing outside the
+//! extraction directory.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -12,15 +14,15 @@ pub(super) const ERRORS_MEMBER_NAME: &str = "__bundle_errors.json";
 const RESERVED_PREFIX: &str = "__bundle_";
 /// The archive directory for objects whose keys are not safe as paths.
 const ESCAPED_DIRECTORY: &str = "__bundle_escaped/";
-/// `NAME_MAX` of Linux file systems.
+/// Maximum length of one path component on Linux file systems (NAME_MAX).
 const FILE_NAME_BYTES_MAX: usize = 255;
 const NAME_FIELD_BYTES: usize = 100;
-/// The largest number in a field of 11 octal digits.
+/// The largest value that fits the ustar size and mtime fields, which hold 11 octal digits.
 const OCTAL_FIELD_MAX: u64 = (1 << 33) - 1;
 const TYPE_REGULAR_FILE: u8 = b'0';
 const TYPE_PAX_HEADER: u8 = b'x';
 
-/// Maps the object keys of one bundle (multi-object download) to tar member names.
+/// Maps the object keys of one bundle to tar member names.
 pub(super) struct MemberNames<'a> {
     /// The keys that are safe as paths, sorted.
     safe_keys: Vec<&'a str>,
@@ -65,8 +67,8 @@ fn is_safe_path(key: &str) -> bool {
 }
 
 /// Percent-encodes a key as a file name in `ESCAPED_DIRECTORY`. A name that is too long is split
-/// into nested directories. The directory names end with `+`, which no escaped file name contains,
-/// so the two cannot collide.
+/// into nested directories. Their names end with `+`, which no escaped file name contains, so a
+/// directory cannot collide with a file.
 fn escape_key(key: &str) -> String {
     let mut name = ESCAPED_DIRECTORY.to_owned();
     let mut component_start = name.len();

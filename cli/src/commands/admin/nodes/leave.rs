@@ -1,5 +1,5 @@
-//! Removes a drained node from the cluster. If `tenfour up` manages the cluster, also stops the
-//! node's process.
+//! Removes a drained node from the cluster. A node is drained once its shards have moved to other
+//! nodes. If `tenfour up` manages the cluster, also stops the node's process.
 
 use super::{POLL_INTERVAL, wait_until_node_empty};
 use crate::commands::session::{Session, noteln, outln};
@@ -50,8 +50,8 @@ pub(super) async fn remove_drained_node(
     Ok(())
 }
 
-/// Fails if any of the node's disks holds a misplaced shard (one that belongs on another disk). If
-/// `should_wait` is set, waits until no such shard is left instead of failing.
+/// Checks that the node's disks hold no misplaced shard, which is a shard that belongs on another
+/// disk. If they do, waits if `should_wait` is set, and fails otherwise.
 async fn wait_for_no_misplaced_shards(
     session: &Session,
     metadata: &Metadata,

@@ -1,11 +1,14 @@
 //! `tenfour admin node`: grows and shrinks a cluster.
 //!
-//! Each command submits one action ([`crate::report::node_actions`]) and prints its consequences.
-//! The cluster then moves shards in the background, and `tenfour status` shows the progress. Data
-//! moves in units of slots: a slot is one shard position of a placement group.
+//! Each command submits one change through [`crate::report::node_actions`], and prints its
+//! consequences. The cluster then moves shards in the background, and `tenfour status` shows the
+//! progress. Shards move in units of slots. A slot holds one shard of every stripe in a placement
+//! group.
 //!
-//! This module also implements `--wait`. If `tenfour up` manages the cluster, it also starts and
-//! stops node processes.
+//! A new node first registers with the cluster, and holds no data until it is admitted.
+//!
+//! This module also implements `--wait`. If `tenfour up` manages the cluster, the module also
+//! starts and stops node processes.
 
 mod leave;
 
@@ -33,15 +36,16 @@ pub enum NodeCommand {
     /// Admit new nodes to the cluster, and rebalance onto them, moving as few shards as possible.
     /// In a cluster run by `tenfour up`, this command starts the nodes first.
     Add {
-        /// Ids of the nodes to admit. Naming a draining node cancels its drain. By default, all
-        /// registered nodes that are waiting are admitted. If none is waiting and `tenfour up` runs
-        /// the cluster, a new node is started.
+        /// Ids of the nodes to admit. Naming a draining node cancels its drain. By default, admits
+        /// every node that has registered but is not yet admitted. If there is none and `tenfour
+        /// up` runs the cluster, starts a new node.
         #[arg(value_parser = parse_node_id)]
         nodes: Vec<u32>,
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
         #[arg(long, value_name = "N", conflicts_with = "nodes")]
         count: Option<u32>,
-        /// Start the nodes without admitting them; they wait for a later `start_and_admit_nodes` or `replace`.
+        /// Start the nodes without admitting them. They wait for a later `tenfour admin node add`
+        /// or `tenfour admin node replace`.
         #[arg(long)]
         hold: bool,
         /// Wait until rebalancing has finished.
@@ -63,7 +67,7 @@ pub enum NodeCommand {
         wait: bool,
     },
     /// Replace a node with a new one. Shards move directly to the new node, so each is copied only
-    /// once. A `drain` followed by an `start_and_admit_nodes` copies more.
+    /// once. Draining the old node and then adding the new one would copy more data.
     Replace {
         /// Id of the node to replace.
         #[arg(value_parser = parse_node_id)]
@@ -91,8 +95,9 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Return a node to service after a long outage caused it to be marked out. Its disks must be
-    /// intact. Start the node after running this command.
+    /// Return a node to service after a long outage, during which the cluster marked it out and
+    /// started rebuilding its shards elsewhere. Its disks must be intact. Start the node after
+    /// running this command.
     Return {
         /// Node id.
         #[arg(value_parser = parse_node_id)]
@@ -100,7 +105,8 @@ pub enum NodeCommand {
     },
 }
 
-/// Accepts a node id as `node list` prints it (`7`) or as `status` does (`n7`).
+/// Parses a node id in either form: `7`, as `tenfour admin node list` prints it, or `n7`, as
+/// `tenfour status` does.
 fn parse_node_id(text: &str) -> Result<u32, &'static str> {
     let digits = text.strip_prefix('n').unwrap_or(text);
     digits

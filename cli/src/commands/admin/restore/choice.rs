@@ -1,6 +1,8 @@
-//! Lists the metadata backups and selects the one to restore. The newest restorable backup is
-//! selected by default. If the cluster was bootstrapped twice and the disks hold backups from both
-//! times, the operator may have to choose.
+//! Lists the metadata backups, and selects the one to restore. The default is the newest restorable
+//! backup.
+//!
+//! An incremental backup holds only the changes since an earlier backup. It is restorable only if
+//! its whole chain of earlier backups is present, back to a full backup.
 
 use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
@@ -87,12 +89,11 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
     session.print_table(&["backup", "taken", "", "size", "contents", "state"], &rows);
 }
 
-/// Selects the newest restorable backup that matches the filter, and returns its chain: the backup
-/// and those that it depends on. Calls `report_unusable_backup` with the reason for each newer backup that cannot
-/// be used.
+/// Selects the newest restorable backup that matches the filter, and returns its chain. For each
+/// newer backup that cannot be used, calls `report_unusable_backup` with the reason.
 ///
-/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart
-/// at 1. Numbers and timestamps may then disagree on which backup is the newest. In that case this
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
+/// 1. Numbers and timestamps may then disagree on which backup is the newest. In that case this
 /// function fails, and the operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
@@ -115,10 +116,10 @@ pub(super) fn choose_backup(
     let highest_numbered_backup = restorable_backups
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
-    // Numbers do not order backups by time: a full backup can have a higher number than an
-    // incremental backup that was taken later. Within one series, compare the applied Raft log
-    // indexes instead. A series is a set of backups that may build on each other; `series` is 0 for
-    // a backup that belongs to none.
+    // Numbers do not order backups by time, because a full backup can have a higher number than an
+    // incremental backup that was taken later. So within a series, compare the applied Raft log
+    // indexes instead. A series is a set of backups that may build on each other. `series_id` is 0
+    // for a backup that belongs to no series.
     let recency_key = |backup: &Backup| {
         let applied_indexes = backup
             .catalogue
@@ -229,8 +230,8 @@ mod tests {
     use tenfour_node::offline_recovery::IncompleteBackup;
     use tenfour_types::{ClusterId, MetaGroupId};
 
-    /// Runs `choose_backup` on `(number, taken_ms)` pairs; `None` means that the backup is
-    /// incomplete.
+    /// Runs `choose_backup` on backups given as `(number, creation time in ms)`. A time of `None`
+    /// means that the backup is incomplete.
     fn choose_from(backups: &[(u64, Option<u64>)], requested_number: Option<u64>) -> Result<u64> {
         let to_entry = |&(number, taken_ms): &(u64, Option<u64>)| {
             let build_catalogue = |taken_ms| Catalogue {

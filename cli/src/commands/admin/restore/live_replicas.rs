@@ -1,5 +1,5 @@
-//! Checks for running replicas before a restore replaces them. If the running replicas form a
-//! majority, the metadata has not been lost and no restore is needed.
+//! Checks for running metadata replicas before a restore replaces them. If the running replicas
+//! form a majority, the metadata has not been lost and no restore is needed.
 
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +19,8 @@ pub(super) enum RestoreSourceKind {
 /// Returns the replicas that respond. Fails if the replica at `own_address` is running, or if the
 /// other replicas make this restore unnecessary.
 ///
-/// Probes both `peers` and the last known addresses in `cluster_config`, because replicas may have
-/// moved since the configuration file was written.
+/// Probes the addresses in both `peers` and `cluster_config`, because replicas may have moved, and
+/// either list may be out of date.
 pub(super) async fn probe_replicas(
     cluster_config: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,
@@ -55,7 +55,8 @@ fn check_restore_is_needed(
              tenfour@meta`)"
         );
     }
-    // Ignore replicas that know no voters: they have an empty directory and are waiting to join.
+    // Ignore a replica that reports no voters in any group. It has an empty directory and is
+    // waiting to join.
     let is_member = |replica: &ReplicaStatus| {
         replica
             .groups
@@ -71,7 +72,8 @@ fn check_restore_is_needed(
     let responding_members: BTreeMap<u64, ReplicaStatus> = replicas
         .map(|replica| (replica.replica_id, replica))
         .collect();
-    // Count per group, since not every responding replica is a voter in every group.
+    // Check each group separately, since not every responding replica is a voter in every group.
+    // The extra voters are stopped replicas that could be started again.
     let has_majority_with_extra_voters = |extra_voter_count: usize| {
         let mut groups = responding_members
             .values()

@@ -1,10 +1,12 @@
 //! `tenfour admin restore-metadata`: restores lost metadata from a backup on the nodes' disks, or
 //! from the last surviving replica (the survivor).
 //!
-//! This module reads backups and shards with `tenfour_node::offline_recovery`, builds replicas from
-//! them with `tenfour_metadata::restore`, and reports the result. A single-machine cluster must be
-//! stopped, because the restore locks its directory and all disks. In a multi-host cluster, the
-//! nodes keep running but the replicas must be stopped.
+//! This module reads backups and shards with `tenfour_node::offline_recovery`. It then builds new
+//! replicas with `tenfour_metadata::restore`, and reports the result. The replicas are first built
+//! in temporary directories (staged), and then moved into place (installed).
+//!
+//! A single-machine cluster must be stopped, because the restore locks its directory and all disks.
+//! In a multi-host cluster, the nodes keep running but the replicas must be stopped.
 
 mod choice;
 mod live_replicas;
@@ -40,11 +42,11 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// For a multi-host cluster: the cluster.toml that all hosts share, or the configuration file
-    /// of this host's metadata replica. The nodes keep running during the restore [default: the
-    /// file in /etc/tenfour].
+    /// of this host's metadata replica [default: the file in /etc/tenfour]. The nodes keep running
+    /// during the restore.
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     config: Option<PathBuf>,
-    /// This machine's host name in a shared cluster.toml [default: the machine's own host name].
+    /// Name under which this machine is listed in a shared cluster.toml [default: its host name].
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
     /// With --config: addresses of one or more nodes, from which the other nodes are discovered
@@ -83,8 +85,8 @@ pub struct RestoreArguments {
     /// if the other replicas are permanently lost.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["backup", "before", "list"])]
     from_replica: Option<PathBuf>,
-    /// With --from-replica: do not compare the replica's state with the nodes' disks. This is
-    /// faster, and safe if the replica was not lagging.
+    /// With --from-replica: do not compare the replica's metadata with the shards on the nodes'
+    /// disks. This is faster, and safe if the replica was not lagging.
     #[arg(long, requires = "from_replica")]
     skip_disks: bool,
     /// With --from-replica: confirm that changes which this replica had not received will be lost.
@@ -119,7 +121,8 @@ struct RestoreJob {
     /// File that lists the stripes for which the restored metadata does not match the shards on the
     /// disks.
     mismatch_log_path: PathBuf,
-    /// The master keys of this machine's gateways.
+    /// The master keys of this machine's gateways. Used to report whether the restored encryption
+    /// keys can be decrypted.
     master_keys: Option<MasterKeys>,
     /// Instructions to print after the restore.
     next_steps: String,
@@ -143,8 +146,8 @@ pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
 impl RestoreJob {
     /// Performs the restore. Must not be called from an async task.
     fn run_blocking(&self, arguments: &RestoreArguments) -> Result<()> {
-        // With `--from-replica`, resume an interrupted restore only if that restore also started
-        // from a replica. One that started from a backup would hold older state.
+        // With `--from-replica`, resume an interrupted restore only if it also used a replica as
+        // its source. A restore from a backup would hold older metadata.
         let may_resume = |interrupted_restore: &StagedRestore| {
             arguments.from_replica.is_none() || interrupted_restore.is_from_replica()
         };
@@ -302,6 +305,7 @@ impl RestoreJob {
 
     /// Returns the replicas that must rejoin after the restore. The list comes from the Raft
     /// membership stored on the surviving replica, since the configuration file may be out of date.
+    ///
     /// Fails if the running replicas and the survivor together form a majority, or if a running
     /// replica is ahead of the survivor.
     fn replicas_to_rejoin(&self, survivor: &SurvivingReplica) -> Result<BTreeMap<u64, HostPort>> {
@@ -331,8 +335,8 @@ impl RestoreJob {
     }
 
     /// Builds the replicas' stores in staging directories, for `install_replicas` to move into
-    /// place. Also returns the result of comparing the restored metadata with the disks, and the
-    /// path of the mismatch log.
+    /// place. Also compares the restored metadata with the shards on the disks. Returns the staged
+    /// replicas, the result of that comparison, and the path of the file that lists the mismatches.
     fn stage_replicas(
         &self,
         restore_source: RestoreSource<'_>,
@@ -402,8 +406,8 @@ impl RestoreJob {
         Ok(Some(Arc::new(disks)))
     }
 
-    /// Fails if a destination already holds metadata. This is checked before the replicas are
-    /// built, which can take hours.
+    /// Fails if the data directory of a replica to build already holds metadata. Checking this up
+    /// front avoids a failure after the build, which can take hours.
     fn check_destinations_have_no_metadata(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas_to_build.values() {
             if !is_vacant(dir)? {
@@ -413,8 +417,8 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Fails unless `dir` holds only an uninitialized store. A replica creates such a store when it
-    /// starts on a host that has no metadata.
+    /// Fails unless `dir` holds only an uninitialized store, which is what a replica creates when
+    /// it starts without metadata. For a single-machine cluster, always fails.
     fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
         if self.local_cluster_lock.is_none() && is_uninitialised(dir)? {
             Ok(())
@@ -424,8 +428,10 @@ impl RestoreJob {
     }
 
     /// Moves the staged replicas into their data directories, after moving any existing contents
-    /// aside. No earlier step touches existing data. Unless `may_replace_metadata` is set, fails if a directory
-    /// holds anything but an uninitialized store.
+    /// aside. This is the first step of a restore that touches existing data.
+    ///
+    /// Unless `may_replace_metadata` is set, fails if a directory holds anything but an
+    /// uninitialized store.
     fn install_replicas(
         &self,
         staged_restore: StagedRestore,

@@ -1,5 +1,5 @@
-//! Builds the `RestoreJob` for a single-machine cluster, or for a metadata host of a multi-host
-//! cluster.
+//! Plans a metadata restore: decides which replicas to build, and which disks to read. Covers both
+//! a single-machine cluster and a metadata host of a multi-host cluster.
 
 use super::live_replicas::{self, RestoreSourceKind};
 use super::{DiskSource, RestoreArguments, RestoreJob};
@@ -98,8 +98,8 @@ pub(super) async fn for_multi_host_cluster(
         .cloned()
         .unwrap_or_else(|| meta_config.listen.clone());
     let (disk_source, topology) = find_disks(arguments, config_path, &meta_config.cluster).await?;
-    // Make the check for running replicas (below) also probe the addresses in the configuration
-    // file. It would otherwise probe only the current ones.
+    // Add the addresses from `peers`, so that `probe_replicas` below tries them as well as the
+    // replicas' last known addresses.
     meta_config
         .cluster
         .metadata
@@ -111,9 +111,9 @@ pub(super) async fn for_multi_host_cluster(
             config_path.display()
         );
     }
-    // The nodes store a topology (the addresses of nodes and replicas). It lists no replicas until
-    // the Raft membership first changes. Until then, the addresses in the configuration file are
-    // correct.
+    // Prefer the replica addresses that the nodes have stored in `topology`. The topology lists no
+    // replicas until the Raft membership first changes. Until then, the addresses in the
+    // configuration file are correct.
     let replica_addresses = topology
         .map(newest_replica_per_address)
         .filter(|replicas| !replicas.is_empty())
@@ -203,7 +203,9 @@ pub(super) async fn for_multi_host_cluster(
     Ok(job)
 }
 
-/// Returns the disks to read, and the newest topology (node and replica addresses) stored on them.
+/// Returns the disks to read, and the newest topology stored on them. A topology lists the
+/// addresses of the nodes and replicas.
+///
 /// The nodes in the configuration file serve only as seeds for discovery, since hosts may have
 /// joined or been replaced after the file was written.
 async fn find_disks(
@@ -274,9 +276,9 @@ fn check_running_as_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
-    // If `path` does not exist yet, accept any non-root user: a user who may create it is probably
-    // the metadata service's user. Root can write anywhere, so accept root only if it owns the
-    // nearest existing ancestor.
+    // If `path` does not exist yet, accept any non-root user. A user who can create it is probably
+    // the metadata service's user. That does not hold for root, who can write anywhere, so root
+    // must own the nearest existing ancestor.
     if owner_uid != current_uid && (existing_ancestor == path || current_uid == 0) {
         bail!(
             "{} is owned by user {owner_uid}; run the restore as that user, not as user {current_uid}, \
@@ -313,8 +315,8 @@ fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<No
         .filter(|host| host.roles().any(|role| role == "node"))
     {
         let node_config: NodeFile = shared_config.process_config(host, "node")?.try_into()?;
-        // A listen address of `auto:PORT` can be resolved only on the node's own host, so use the
-        // host's configured address with that port.
+        // Only the node's own host can resolve a listen address of the form `auto:PORT`. Use the
+        // host's configured address with that port instead.
         let listen_addresses = node_config.listen.iter().map(|address| {
             match address.strip_prefix("auto:").map(str::parse) {
                 Some(Ok(port)) => host.endpoint(port),

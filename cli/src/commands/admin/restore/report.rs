@@ -1,5 +1,5 @@
-//! Reports the result of a restore: a summary, and a file with one line for each stripe whose
-//! shards on the disks do not match the restored metadata.
+//! Reports the result of a metadata restore. Prints a summary, and writes a file that lists each
+//! stripe whose shards on the disks do not match the restored metadata.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result};
@@ -57,8 +57,8 @@ impl MismatchLog {
     }
 }
 
-/// Prints how the shards on the disks differ from the restored metadata. `source_name` names the
-/// source of that metadata in the output, such as `the backup`.
+/// Prints how the shards on the disks differ from the restored metadata. `source_name` is the
+/// phrase that the output uses for the metadata's source, such as "the backup".
 pub(super) fn print_comparison(
     session: &Session,
     comparison: &ComparisonTotals,

@@ -1,8 +1,8 @@
 //! Maps MinIO's policy actions to the actions that govern the same requests in tenfour.
 //!
 //! In tenfour, each request requires the same action as in AWS. MinIO uses the same action names,
-//! but applies some of them to additional requests. For example, its `s3:GetObject` also covers old
-//! versions.
+//! but applies some of them to additional requests. For example, its `s3:GetObject` also covers
+//! noncurrent versions, for which AWS requires `s3:GetObjectVersion`.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +65,7 @@ const OBJECT_ACTIONS: &[&str] = &[
     "s3:RestoreObject",
 ];
 
-/// MinIO's actions on buckets, excluding those that MinIO adds to the S3 API.
+/// MinIO's actions on buckets, excluding those for MinIO's own extensions to the S3 API.
 const BUCKET_ACTIONS: &[&str] = &[
     "s3:CreateBucket",
     "s3:DeleteBucket",
@@ -109,8 +109,8 @@ const INEFFECTIVE_ACTIONS: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// Pairs of `(action, implied action)`. A MinIO statement that allows or denies the first action
-/// must also allow or deny the second in tenfour.
+/// Pairs of `(action, implied action)`. If a MinIO statement allows or denies the first action, the
+/// translated statement must do the same for the second.
 const IMPLIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:DeleteObject", "s3:DeleteObjectVersion"),
     ("s3:DeleteObjectTagging", "s3:DeleteObjectVersionTagging"),
@@ -121,8 +121,8 @@ const IMPLIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:PutObjectTagging", "s3:PutObjectVersionTagging"),
 ];
 
-/// Pairs of `(action, bypassing action)`. In tenfour, the second action could bypass a `Deny` of
-/// the first, so it must be denied too.
+/// Pairs of `(action, bypassing action)`. In tenfour, a user could use the second action to get
+/// around a `Deny` of the first. So a translated `Deny` of the first must also deny the second.
 const ADDITIONAL_DENIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:DeleteBucketCors", "s3:PutBucketCors"),
     ("s3:GetBucketPolicy", "s3:GetObjectAcl"),
@@ -194,7 +194,8 @@ fn implied_by(
 
 /// Matches a pattern with the wildcards `*` and `?` against an ASCII name.
 pub(super) fn matches(pattern: &str, name: &str) -> bool {
-    // Element N says whether the pattern so far matches the first N bytes of the name.
+    // `prefix_matches[n]` is true if the part of the pattern processed so far matches the first `n`
+    // bytes of `name`.
     let mut prefix_matches = vec![false; name.len() + 1];
     prefix_matches[0] = true;
     for pattern_byte in pattern.bytes() {

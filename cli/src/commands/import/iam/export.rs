@@ -13,7 +13,7 @@ use std::path::Path;
 use tenfour_ops::dates::parse_iso_date;
 use tenfour_report::units::ByteSize;
 
-/// Maximum size of the archive, and maximum total size of its unpacked files.
+/// Size limit for the archive. The same limit applies to the total size of its unpacked files.
 const EXPORT_BYTES_MAX: u64 = 256 << 20;
 const ASSETS_DIR: &str = "iam-assets";
 
@@ -60,7 +60,7 @@ pub(super) struct ServiceAccount {
     /// Groups whose policies apply to the account, in addition to the parent user's groups.
     pub groups: Option<BTreeSet<String>>,
     pub claims: Option<BTreeMap<String, Value>>,
-    /// A policy that restricts the rights that the account inherits from its parent.
+    /// A policy that limits the account to a subset of its parent's rights.
     pub session_policy: Option<Value>,
     pub expiration: Option<String>,
 }
@@ -91,7 +91,8 @@ impl ServiceAccount {
         self.claims.as_ref()?.get(name)
     }
 
-    /// Returns the policy that restricts the account's inherited rights, if there is one.
+    /// Returns the account's session policy, or `None` if the account inherits all of its parent's
+    /// rights. Fails if the account's claims refer to a policy that the export does not contain.
     pub fn limiting_policy(&self) -> Result<Option<&Value>> {
         let Some(policy) = &self.session_policy else {
             let is_limited = self
@@ -109,7 +110,8 @@ impl ServiceAccount {
 
     pub fn expires_at_ms(&self) -> Result<Option<u64>> {
         match self.expiration.as_deref() {
-            // MinIO writes Go's zero time, or the Unix epoch, for an account that does not expire.
+            // For an account that does not expire, MinIO writes either Go's zero time or the Unix
+            // epoch.
             None | Some("0001-01-01T00:00:00Z") => Ok(None),
             Some(text) => {
                 let time_ms = parse_iso_date(text)
@@ -121,8 +123,8 @@ impl ServiceAccount {
 }
 
 impl MinioExport {
-    /// Reads the export from `path`: a ZIP archive, a directory that the archive was unpacked into,
-    /// or `-` for an archive on standard input.
+    /// Reads the export from `path`, which is a ZIP archive or a directory with the unpacked files.
+    /// If `path` is `-`, reads the archive from standard input.
     pub fn read(path: &Path) -> Result<Self> {
         let mut budget_bytes = EXPORT_BYTES_MAX;
         let files = if path == Path::new("-") {
@@ -135,8 +137,8 @@ impl MinioExport {
         Self::parse(files)
     }
 
-    /// Fails if a required file is missing. Any required file may restrict users, so an import
-    /// without it could give them more rights.
+    /// Fails if a required file is missing. The file might have restricted some users, who would
+    /// gain rights if they were imported without it.
     fn parse(mut files: FileContentsByName) -> Result<Self> {
         let mut export = Self {
             users: take_and_parse_file(&mut files, "users.json")?,
@@ -252,8 +254,8 @@ mod tests {
 
     const USERS_JSON: &str = r#"{"alice": {"secretKey": "secret12", "status": "disabled"}}"#;
 
-    /// Builds an archive that contains `files`, plus an empty version of each required file except
-    /// `users.json`. The paths of the empty files start with `path_prefix`.
+    /// Builds an archive that contains `files`. It also contains an empty file for each required
+    /// name other than `users.json`. `path_prefix` applies only to those empty files.
     fn build_archive(path_prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
         let empty_file_paths = [
             "policies",

@@ -21,8 +21,8 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// The import commits its changes in batches. A batch is closed once its documents and access keys
-/// reach this size.
+/// The import commits its changes in batches. No more changes are added to a batch once its IAM
+/// documents and access keys reach this size.
 const BATCH_BYTES: usize = 128 << 10;
 /// Maximum number of attempts when the import conflicts with concurrent changes to users or
 /// policies.
@@ -38,14 +38,14 @@ pub struct IamArguments {
     /// Show what would be imported, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// The name of MinIO's root user (MINIO_ROOT_USER). Its service accounts are imported with
-    /// access to all buckets; without this option they are skipped.
+    /// The name of MinIO's root user (MINIO_ROOT_USER). The root user's service accounts are
+    /// imported with access to all buckets. Without this option, they are skipped.
     #[arg(long, value_name = "NAME")]
     root_user: Option<String>,
 }
 
-/// Runs the import and prints a report. Fails, after printing it, if any entry of the export was
-/// skipped.
+/// Runs the import and prints a report. If any entry of the export was skipped, returns an error
+/// after the report.
 pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     let export = MinioExport::read(&arguments.file)
         .with_context(|| format!("failed to read the export {}", arguments.file.display()))?;
@@ -113,9 +113,11 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     batches
 }
 
-/// Commits the steps in batches. `base_revision` is the revision of the cluster's IAM state on which the
-/// steps were planned. Returns false if a concurrent change interrupts the import; batches that
-/// were already committed remain.
+/// Commits the steps in batches. `base_revision` is the revision of the cluster's IAM state that
+/// the plan is based on.
+///
+/// Returns false if a concurrent change interrupts the import. Batches that were already committed
+/// are not rolled back.
 async fn try_commit_steps(
     session: &Session,
     metadata: &Metadata,

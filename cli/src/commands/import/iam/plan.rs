@@ -1,10 +1,12 @@
-//! Plans the import of a MinIO export: determines the IAM entities and access keys that correspond
-//! to it, and which of them this cluster does not have yet.
+//! Plans the import of a MinIO IAM export. Translates it into IAM entities (users, groups and
+//! policies) and access keys, and determines which of them this cluster lacks.
 //!
 //! MinIO's users become IAM users, which own no buckets and have only the rights that their
-//! policies allow. Existing entities are never changed, except that a user can gain access keys. If
-//! an entity is skipped, so is everything that depends on it. The skipped entity may hold a `Deny`,
-//! and without that `Deny` its dependents would gain rights.
+//! policies allow. The import never changes an existing entity, except to add access keys to a
+//! user.
+//!
+//! If an entity is skipped, everything that depends on it is skipped too. Otherwise the dependents
+//! could gain rights, because the skipped entity may hold a `Deny`.
 //!
 //! Each entity is stored as a JSON document. This module builds the documents directly instead of
 //! using the IAM API, because MinIO users may exceed that API's quotas on keys, groups and
@@ -29,9 +31,11 @@ use tenfour_ops::dates::iso_date;
 use tenfour_ops::requester::iam_directory;
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
-/// The tag that stores the MinIO user name when the IAM user's name differs from it.
+/// The tag that holds a user's original MinIO name. It is set only if the IAM user has a different
+/// name.
 const USER_NAME_TAG: &str = "minio-user";
-/// MinIO's built-in policies for administrators, which every export contains.
+/// MinIO's built-in policies for administrators. Every export contains them, but they are imported
+/// only if a user or group has them attached.
 const ADMIN_POLICIES: [&str; 2] = ["consoleAdmin", "diagnostics"];
 /// Claims that only the service accounts of LDAP and OpenID users have.
 const EXTERNAL_IDENTITY_CLAIMS: [&str; 4] = ["ldapUser", "roleArn", "sub", "iss"];
@@ -75,12 +79,13 @@ pub(super) struct Plan {
     /// The changes to commit, in order. Each step depends only on earlier ones.
     ///
     /// A step must be committed atomically, so that an access key never exists without the IAM user
-    /// document that lists it. An unlisted key would count as a separate user, who may own buckets.
+    /// document that lists it. The cluster treats a key that no document lists as a standalone
+    /// user, and such a user may own buckets.
     pub steps: Vec<IdentityChange>,
 }
 
-/// Plans the import of `export`. `root_user` is the name of MinIO's root user, which an export does
-/// not identify.
+/// Plans the import of `export`. `root_user` is the name of MinIO's root user. The caller must
+/// supply it, because the export does not contain it.
 pub(super) fn plan_import(
     export: &MinioExport,
     root_user: Option<&str>,
@@ -113,12 +118,13 @@ struct Planner<'a> {
     plan: Plan,
     /// The changes for the export entry that is being planned.
     current_step: IdentityChange,
-    /// Keys of the IAM documents that earlier entries have reserved.
+    /// Storage keys of the IAM documents whose names are already taken by earlier entries of the
+    /// export.
     reserved_document_keys: BTreeSet<String>,
     /// ARNs of the imported policies, by MinIO policy name and `UserNameSource`. A policy that
     /// refers to the user name may be imported once per `UserNameSource`.
     policy_arns: BTreeMap<(&'a str, UserNameSource), String>,
-    /// Lowercase IAM names of the groups that were not skipped, by MinIO name.
+    /// Maps the MinIO name of each imported group to its lowercase IAM name.
     iam_group_names: BTreeMap<&'a str, String>,
     /// The MinIO groups of each MinIO user.
     groups_by_user: BTreeMap<&'a str, BTreeSet<&'a str>>,
@@ -222,8 +228,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Runs `plan_changes` for one entry of the export, and appends the resulting changes and their outcome
-    /// to the plan. If `plan_changes` fails, its changes are discarded and the entry is reported as skipped.
+    /// Runs `plan_changes` for one entry of the export, and appends the resulting changes and the
+    /// entry's outcome to the plan. If `plan_changes` fails, its changes are discarded and the
+    /// entry is reported as skipped.
     fn plan_entry<T>(
         &mut self,
         kind: EntryKind,
@@ -327,9 +334,9 @@ impl<'a> Planner<'a> {
         Ok(user)
     }
 
-    /// Adds a service account. If it has exactly its parent's rights, it becomes another access key
-    /// of the parent. Otherwise it becomes a separate IAM user with the parent's policies, since an
-    /// access key cannot have policies of its own.
+    /// Adds a service account. An account with exactly its parent's rights becomes another access
+    /// key of the parent. Any other account becomes a separate IAM user with the parent's policies,
+    /// because an access key cannot have policies of its own.
     fn add_service_account(
         &mut self,
         access_key: &str,
@@ -464,7 +471,7 @@ impl<'a> Planner<'a> {
     /// reads the user name from the [`USER_NAME_TAG`] tag.
     ///
     /// Call this before the current entry makes any changes. The copy is planned as a separate
-    /// entry, which takes everything in `self.current_step` as its own.
+    /// entry, and that entry would take over any changes already in `self.current_step`.
     fn add_principal_tag_policy(&mut self, name: &'a str) {
         let Some(policy) = self.export.policies.get(name) else {
             return;
@@ -494,9 +501,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the existing IAM user of the same name, or `user` if there is none. Fails if the
-    /// existing user has different rights or lacks `access_key`. A user that lacks the key is
-    /// either unrelated, or had the key revoked after an earlier import.
+    /// Returns the existing IAM user of the same name, or `user` if there is none.
+    ///
+    /// Fails if the existing user has different rights or lacks `access_key`. If it lacks the key,
+    /// either it is an unrelated user or the key was revoked after an earlier import.
     fn reconcile_with_existing_user(&self, user: User, access_key: &str) -> Result<User> {
         let Ok(existing_user) = self.directory.user(user.name()).cloned() else {
             self.check_name_unused(&user)?;
@@ -588,8 +596,8 @@ impl<'a> Planner<'a> {
         Ok(policy.arn())
     }
 
-    /// Fails if a document with the same kind and name exists. Unlike a lookup in `self.directory`,
-    /// this also finds a document that cannot be parsed, and a policy with a different IAM path.
+    /// Fails if a document with the same kind and name exists. A lookup in `self.directory` is not
+    /// enough: it misses documents that cannot be parsed, and policies under a different IAM path.
     fn check_name_unused<D: Document>(&self, document: &D) -> Result<()> {
         let key = document_key::<D>(document.name());
         match self.config.identities.documents.contains_key(&key) {

@@ -1,7 +1,8 @@
 //! Translates a MinIO policy into one that allows the same requests in tenfour.
 //!
-//! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, and a
-//! `Deny` is widened. Each such change is reported in the translation's notes.
+//! Where no exact translation exists, the result allows less than the original. An `Allow` is
+//! narrowed or left out, and a `Deny` is widened. Each such change is reported in the translation's
+//! notes.
 
 use super::actions::{self, ActionSet, S3_WILDCARD, S3_WILDCARD_REPLACEMENT};
 use anyhow::{Context, Result, bail, ensure};
@@ -12,8 +13,8 @@ use tenfour_access::Policy;
 use tenfour_access::condition_keys::{KeyAvailability, availability};
 
 const S3_ARN_PREFIX: &str = "arn:aws:s3:::";
-/// The condition keys that, in MinIO, hold the requester's user name. For a service account, they
-/// hold its parent's name.
+/// The condition keys that hold the requester's user name in MinIO. For a service account, they
+/// hold the name of its parent user.
 const USER_NAME_KEYS: [&str; 2] = ["aws:username", "aws:userid"];
 
 pub(super) struct TranslatedPolicy {
@@ -60,8 +61,8 @@ impl<T> OneOrMany<T> {
     }
 }
 
-/// A statement element such as `Action` or `NotAction`. The patterns are sorted, so that a repeated
-/// import produces the same policy text even though MinIO exports lists in random order.
+/// A statement element such as `Action` or `NotAction`. MinIO exports lists in random order, so the
+/// patterns are kept sorted. A repeated import then produces the same policy text.
 struct StatementElement {
     patterns: BTreeSet<String>,
     is_negated: bool,
@@ -91,9 +92,9 @@ impl StatementElement {
         }
     }
 
-    /// Writes the element into `build_statement` under `element_name`, or under `Not<name>` if it is negated. An
-    /// empty negated element is written as a wildcard. Returns false, and writes nothing, if the
-    /// element matches nothing.
+    /// Writes the element into `statement` under `element_name`, with the prefix `Not` if it is
+    /// negated. An empty negated element excludes nothing, so it is written as a wildcard. Returns
+    /// false, and writes nothing, if the element matches nothing.
     fn write_to(&self, statement: &mut Value, element_name: &str) -> bool {
         match (self.is_negated, self.patterns.is_empty()) {
             (false, true) => return false,
@@ -165,7 +166,6 @@ pub(super) fn uses_user_name(policy: &Value) -> bool {
     USER_NAME_KEYS.iter().any(|key| text.contains(key))
 }
 
-/// Translates one statement.
 struct StatementTranslator<'a> {
     effect: Effect,
     user_name_key: &'a str,
@@ -229,9 +229,9 @@ impl StatementTranslator<'_> {
             .patterns
             .iter()
             .all(|arn| combines_exactly_with_bucket_pattern(arn));
-        // If the patterns cannot be combined exactly, `combined_resources` matches more than the
-        // MinIO statement does. That is safe where matching more reduces access: in a `Deny` with
-        // `Resource`, or an `Allow` with `NotResource`.
+        // If `can_combine_exactly` is false, `combined_resources` matches more than the MinIO
+        // statement does. That is safe only in a `Deny` with `Resource` or an `Allow` with
+        // `NotResource`, where matching more reduces access.
         let is_widening_safe = (self.effect == Effect::Deny) != object_resources.is_negated;
         if can_combine_exactly || is_widening_safe {
             add_statement(&actions, &combined_resources, &conditions);
@@ -257,9 +257,9 @@ impl StatementTranslator<'_> {
                 &conditions,
             );
         }
-        // In MinIO, `s3:PutObject` also allows setting tags during the upload. To match that, allow
-        // `s3:PutObjectTagging`, but only for uploads. Only uploads have the condition key
-        // `s3:ObjectCreationOperation`.
+        // In MinIO, `s3:PutObject` also allows setting tags during the upload. So allow
+        // `s3:PutObjectTagging` too, but only for uploads. They are recognized by the condition key
+        // `s3:ObjectCreationOperation`, which no other request has.
         let has_action = |action: &str| actions.patterns.contains(action);
         if self.effect == Effect::Allow
             && has_action("s3:PutObject")
@@ -403,9 +403,9 @@ impl StatementTranslator<'_> {
                 let translated =
                     self.translate_condition(operator, key, values)
                         .filter(|(key, _)| {
-                            // Both `USER_NAME_KEYS` translate to the same key. If an operator uses
-                            // both, treat the second as untranslatable instead of overwriting the
-                            // first.
+                            // Both `USER_NAME_KEYS` translate to the same condition key. If an
+                            // operator uses both, treat the second as untranslatable, so that it
+                            // does not overwrite the first.
                             conditions
                                 .get(operator)
                                 .is_none_or(|values_by_key| !values_by_key.contains_key(key))
@@ -496,7 +496,9 @@ fn split_bucket_and_key(arn: &str) -> (&str, Option<&str>) {
 }
 
 /// Returns a pattern for the buckets that `arn` matches in MinIO, or `None` if it matches no
-/// bucket. For a request on a bucket, MinIO matches the pattern against the text `NAME/`. So
+/// bucket.
+///
+/// For a request on a bucket, MinIO matches `arn` against the bucket name followed by a slash. So
 /// `photos/*` matches the bucket `photos`, and `*-logs` matches no bucket.
 fn bucket_pattern(arn: &str) -> Option<&str> {
     match split_bucket_and_key(arn) {
@@ -505,8 +507,8 @@ fn bucket_pattern(arn: &str) -> Option<&str> {
     }
 }
 
-/// Whether a statement that lists both `arn` and its [`bucket_pattern`] matches only the buckets
-/// and objects that `arn` matches in MinIO.
+/// Returns whether `arn` and its [`bucket_pattern`] can be listed in one statement without matching
+/// more buckets or objects than `arn` does in MinIO.
 fn combines_exactly_with_bucket_pattern(arn: &str) -> bool {
     match (split_bucket_and_key(arn).1, bucket_pattern(arn)) {
         (None, bucket_arn_pattern) => bucket_arn_pattern.is_some(),

@@ -1,5 +1,5 @@
-//! Tests of import planning. `cli/tests/cli/import_iam.rs` compares the resulting rights with those
-//! in a real MinIO.
+//! Tests of import planning. The end-to-end tests in `cli/tests/cli/import_iam.rs` compare the
+//! imported rights with those in a real MinIO.
 
 use super::*;
 use serde_json::Value;

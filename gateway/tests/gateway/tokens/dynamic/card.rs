@@ -1,5 +1,9 @@
-//! Tests of transfers to RDMA dynamically connected (DC) targets. They need the mock RDMA NIC, so
-//! the parent module runs them in a child process that has the mock preloaded.
+//! Tests transfers to RDMA dynamically connected (DC) targets. A client exposes its memory through
+//! a DC target, and describes it in a token that it sends in an HTTP header. The gateway accesses
+//! that memory through a DC initiator.
+//!
+//! These tests need the mock RDMA NIC, so the parent module runs them in a child process that has
+//! the mock preloaded.
 
 use super::super::{
     DC_TOKEN, TOKEN_HEADER, create_photos_bucket, create_upload, rdma_put_request, read_over_http,
@@ -22,8 +26,8 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Tunables;
 use tenfour_s3::HttpConfig;
 
-/// cuObject's default DC key: the RDMA key that a DC initiator must present to a DC target. It is
-/// unrelated to S3 access keys.
+/// The default DC key of NVIDIA's cuObject library. A DC initiator must present this key to the DC
+/// target. It is unrelated to S3 access keys.
 const DEFAULT_DC_KEY: &str = "0xffeeddcc";
 const GATEWAY_POOL_BYTES: usize = 32 << 20;
 
@@ -67,8 +71,7 @@ async fn wait_until_idle(server: &ModelServer) {
     );
 }
 
-/// A client process with registered memory. `token` is the RDMA descriptor that lets the gateway
-/// access that memory.
+/// A client process with registered memory, which the gateway can access with `token`.
 struct DcClient {
     process: Child,
     stdout: BufReader<ChildStdout>,
@@ -158,8 +161,8 @@ fn assert_served_over_rdma(
     assert!(response.body.as_ref().unwrap().is_empty());
 }
 
-/// Asserts that the gateway declines to use RDMA for `token`, and reports `reason`. A PUT must fail
-/// with 501 and suggest HTTP. A GET must be served over HTTP.
+/// Asserts that the gateway declines to use RDMA for `token`, and that its explanation contains
+/// `reason`. A PUT must fail with 501 and suggest HTTP. A GET must be served over HTTP.
 async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
     let put_response = rdma_put_request("/photos/new", token)
         .send(server.address)
@@ -378,7 +381,7 @@ mod ethernet {
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = DcClient::start_with_default_key(b"hello world");
-        // Test a range GET, a part upload, and the older descriptor format. That format appends an
+        // Test a range GET, a part upload, and the older token format. That format appends an
         // address and a length, which select part of the registered memory.
         assert_served_over_rdma(
             &send_ok(rdma_put_request("/photos/k", &client.token), &server).await,
@@ -432,7 +435,7 @@ mod ethernet {
             status_code_and_rdma_reply(&bad_checksum_put.send(server.address).await).1,
             "BadDigest"
         );
-        // If a request has both a body and a descriptor, the body is used.
+        // If a request has both a body and a token, the body is used.
         let request_with_body = TestRequest::new("PUT", "/photos/both", ALICE)
             .header(TOKEN_HEADER, &client.token)
             .body("by http");
@@ -675,8 +678,8 @@ mod ethernet {
     async fn dc_targets_in_other_networks_are_declined() {
         let server = start_server(TokenConfig::default()).await;
         let client = DcClient::start_with_default_key(b"hello");
-        // This descriptor addresses its DC target by LID, as on InfiniBand, but the gateway's NIC
-        // is on Ethernet.
+        // This token addresses its DC target by LID, as on InfiniBand, but the gateway's NIC is on
+        // Ethernet.
         let infiniband_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
         assert_declined(&server, &infiniband_token, "Ethernet").await;
         assert_declined(
@@ -685,14 +688,14 @@ mod ethernet {
             "Ethernet",
         )
         .await;
-        // The descriptor's GID holds an IP address that the gateway cannot reach.
+        // The token's GID holds an IP address that the gateway cannot reach.
         assert_declined(
             &server,
             &client.token_with_field(6, "00000000000000000000ffffc0000201"),
             "cannot reach",
         )
         .await;
-        // The descriptor's memory region has length zero.
+        // The token's memory region has length zero.
         assert_declined(
             &server,
             &client.token_with_field(1, "00000000"),
@@ -744,7 +747,7 @@ mod without_dc_support {
     }
 }
 
-/// Tests with NVIDIA's own client library.
+/// Tests that use NVIDIA's real cuObject library as the client.
 mod cuobject {
     use super::*;
 

@@ -34,8 +34,8 @@ fn compile_c(output_path: &Path, compiler_arguments: &[&str]) {
     );
 }
 
-/// Runs the tests in the submodule `test_module` of [`card`] in a child process, with a mock NIC of the
-/// given `nic_kind`.
+/// Runs the tests in `test_module`, a submodule of [`card`], in a child process. `nic_kind` selects
+/// the kind of NIC that the mock imitates.
 fn run_with_mock_nic(nic_kind: &str, test_module: &str) {
     let dir = TempDir::new().unwrap();
     let temp_path = |name: &str| -> PathBuf { dir.path().join(name) };

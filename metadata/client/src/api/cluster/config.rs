@@ -1,4 +1,5 @@
-//! Buckets, users and their settings, and the batches in which they are distributed.
+//! The cluster config (buckets, users and their settings), and the batches in which it is sent to
+//! clients. The config is stored in metadata group 0.
 //!
 //! Versions of a [`Config`] share all unchanged entries. Creating the next version, or diffing two
 //! versions, therefore takes time proportional to the size of the change.
@@ -27,7 +28,7 @@ pub struct Config {
     pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
     /// IAM users, groups, roles and policies.
     pub identities: Arc<Identities>,
-    /// The split history of the metadata groups.
+    /// Records which metadata groups were split from which.
     pub split_history: SplitHistory,
     /// Cache of values computed from this version of the config.
     #[serde(skip)]
@@ -38,8 +39,8 @@ pub struct Config {
     pub latest_derived_cache: Arc<Memo>,
 }
 
-/// Identifies an entry of the [`Config`]. Group 0 logs the keys that each config version changes.
-/// The full config is fetched in pages, which are sorted by key.
+/// Identifies an entry of the [`Config`]. Group 0 logs which entries each config version changes.
+/// Pages of the full config are sorted by this key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ConfigKey {
     /// The assignment of key slots to metadata groups.
@@ -89,14 +90,14 @@ pub struct ConfigBatch {
     /// [`Identities::revision`] when the batch was read.
     pub identities_revision: u64,
     /// The entries' values at the time when the batch was read. If more batches follow, these
-    /// values may be newer than `version`, so a config is consistent only after the last batch has
-    /// been applied.
+    /// values may be newer than `version`. A config is therefore consistent only after the last
+    /// batch has been applied.
     pub entries: Vec<ConfigEntry>,
     /// Whether this is the last page, or the last batch of changes.
     pub is_last: bool,
 }
 
-/// The most recently derived value of a type, and the config that it was derived from.
+/// The config from which a `T` was most recently derived, and that `T`.
 type LatestDerived<T> = Mutex<(Config, Arc<T>)>;
 
 impl Config {
@@ -136,9 +137,9 @@ impl Config {
     /// Returns a value derived from many config entries, such as a lookup table. The value is
     /// computed incrementally, at most once per config version.
     ///
-    /// `update_value` receives the most recently derived value, and the config (older or newer than
-    /// `self`) that it was derived from. It must return the value for `self`. `T::default()` must
-    /// be the value for an empty config.
+    /// `update_value` receives the most recently derived value and the config that it came from.
+    /// That config may be older or newer than `self`. `update_value` must return the value for
+    /// `self`. `T::default()` must be the value for an empty config.
     pub fn derive<T: Default + Send + Sync + 'static>(
         &self,
         update_value: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
@@ -179,7 +180,7 @@ impl Config {
         names.filter_map(|name| self.buckets.get(name)).collect()
     }
 
-    /// Returns the buckets whose settings include a document with this name, such as a quota. For
+    /// Returns the ids of the buckets that have the named settings document, such as `quota`. For
     /// [`BucketSettings::OBJECT_LOCK_DOCUMENT_NAME`], returns the buckets with Object Lock enabled.
     pub fn buckets_with_document(&self, document_name: &str) -> SharedMap<BucketId, ()> {
         let index = self.derive(|index: &Arc<BucketsByDocumentName>, previous_config| {

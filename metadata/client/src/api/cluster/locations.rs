@@ -1,5 +1,5 @@
-//! Tracks which replicas host each metadata group. Until the first time that a group is moved,
-//! every group runs on every replica and nothing is tracked.
+//! Tracks which replicas host each metadata Raft group. Tracking starts when a group is first
+//! moved. Until then, every group runs on every replica.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,8 +44,8 @@ impl GroupLocations {
             .is_none_or(|location| location.replicas.contains(&replica_id))
     }
 
-    /// Whether the group is known to be hosted only by other replicas, and is not moving to this
-    /// one.
+    /// Whether the group is known to be hosted only by other replicas, and is not moving to
+    /// `replica_id`.
     pub fn is_hosted_elsewhere(&self, group: MetaGroupId, replica_id: u64) -> bool {
         let is_incoming = |group_move: &GroupMove| {
             group_move.group == group && group_move.destination_replica == replica_id

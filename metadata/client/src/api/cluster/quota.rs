@@ -1,11 +1,12 @@
-//! Quotas of buckets and users, and their document format.
+//! Quotas of buckets and users. A quota is stored as a short text document, such as `bytes=5
+//! objects=7`.
 
 use super::{BucketSettings, Identities};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Name of the quota document in a bucket's settings. A user's quota is the identity document
-/// `quota/ACCESS-KEY`.
+/// Name of the quota document in a bucket's settings. A user's quota is stored among the IAM
+/// documents, under the name `quota/ACCESS-KEY`.
 const QUOTA_DOCUMENT_NAME: &str = "quota";
 
 /// Limits on a bucket, or on everything that a user owns. `None` means unlimited.
@@ -34,7 +35,7 @@ impl Quota {
             .unwrap_or_default()
     }
 
-    /// Returns all user quotas, with their access keys.
+    /// Returns the access key and quota of every user that has a quota.
     pub fn user_quotas(identities: &Identities) -> impl Iterator<Item = (&str, Self)> {
         let documents = identities.documents.range(Self::user_document_name("")..);
         documents.map_while(|(name, text)| {

@@ -1,4 +1,5 @@
-//! Errors with which group 0, the cluster configuration group, rejects commands.
+//! Errors with which metadata group 0 rejects commands. Group 0 is the Raft group that holds the
+//! cluster configuration.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::{
@@ -58,7 +59,8 @@ pub enum ClusterRejection {
     BackupSuperseded,
     #[error("node {number} is marked out; run `tenfour admin node return {number}` to bring it back", number = .0.0)]
     NodeIsOut(NodeId),
-    /// No other node could take over the node's placement group slots.
+    /// No other node could take over the node's placement group slots. A slot assigns one shard
+    /// index of a placement group to a disk.
     #[error("no other node is left to take over this node's shards")]
     LastNode,
     #[error("node {} is not a new node waiting to be admitted; only a new node can replace an existing one", .0.0)]
@@ -75,7 +77,6 @@ pub enum ClusterRejection {
          new ids and empty directories"
     )]
     IdWasRemoved,
-    /// The command was based on a stale map.
     #[error("the cluster map changed after this command was prepared; try again")]
     StaleMap,
     #[error("versioning cannot be suspended in a bucket with object lock")]
@@ -98,7 +99,8 @@ pub enum ClusterRejection {
     #[error("metadata group {number} is being split; wait until `tenfour status` shows that the split \
          has finished", number = .0.0)]
     SplitInProgress(MetaGroupId),
-    /// The group does not exist, or has only one key slot.
+    /// The group does not exist, or owns only one key slot (the smallest unit into which object
+    /// keys are partitioned).
     #[error("metadata group {number} does not exist, or cannot be split further", number = .0.0)]
     CannotSplit(MetaGroupId),
     #[error("nothing to cancel: no metadata group is in the copy phase of a split")]
@@ -129,7 +131,8 @@ pub enum ClusterRejection {
         BUCKET_SETTINGS_EXEMPT_BYTES >> 10
     )]
     OwnerSettingsFull { limit_bytes: u64 },
-    /// An IAM document, or a user's secret key and display name together, exceed the size limit.
+    /// An IAM document exceeds the size limit. The same limit applies to the combined size of a
+    /// user's secret key and display name.
     #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IAM_DOCUMENT_BYTES_MAX >> 10)]
     IdentityTooLarge,
     #[error(

@@ -1,4 +1,5 @@
-//! Bucket settings: versioning, object lock and S3 subresource documents.
+//! Bucket settings: versioning, object lock and documents. A document is the text of an S3
+//! subresource, such as the lifecycle rules or the bucket policy.
 
 use crate::api::memo::Memo;
 use serde::{Deserialize, Serialize};
@@ -8,9 +9,11 @@ use tenfour_types::{RetentionMode, Versioning};
 /// Limit on the total size of a bucket's documents while the cluster feature level is below 4.
 pub const LEGACY_BUCKET_SETTINGS_BYTES_MAX: usize = 256 << 10;
 
-/// The documents that count against the size limits of a bucket and its owner. Other documents,
-/// such as the bucket policy, do not count, so that an administrator can still restrict access to a
-/// bucket that has reached its limit. Gateways limit each of those other documents to a few KiB.
+/// The documents that count against the size limits of a bucket and its owner.
+///
+/// Other documents, such as the bucket policy, do not count. An administrator can thus still
+/// restrict access to a bucket that has reached its limit. Gateways limit each of those documents
+/// to a few KiB.
 const SIZE_LIMITED_DOCUMENTS: [&str; 5] = [
     "cors",
     "lifecycle",
@@ -69,7 +72,7 @@ pub struct DefaultRetention {
     pub mode: RetentionMode,
     /// The retention period, in days or years.
     pub period: u32,
-    /// Whether `count` is in years of 365 days.
+    /// If set, `period` is in years of 365 days. Otherwise it is in days.
     pub is_years: bool,
 }
 

@@ -1,4 +1,6 @@
-//! The partitioning of keys among metadata groups, and the state of splits.
+//! The history and state of metadata group splits. Object keys are partitioned among several Raft
+//! groups, and group 0 holds the cluster configuration. A split moves half of a parent group's keys
+//! to a new child group.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +26,7 @@ impl SplitHistory {
     /// committed to `group` may now be in any of them.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         let mut groups = vec![group];
-        // One pass suffices, because a child has a higher number than its parent.
+        // One pass suffices, because a child has a higher group id than its parent.
         for (child, parent) in &self.parents {
             if groups.contains(parent) {
                 groups.push(*child);

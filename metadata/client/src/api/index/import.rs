@@ -1,4 +1,4 @@
-//! The state of a bucket's import from another store.
+//! The state of a bucket's import, which copies its objects from another store (the source).
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{MetaGroupId, VersionId};
@@ -9,9 +9,10 @@ pub const IMPORT_DOCUMENT: &str = "import";
 /// which keeps the key from being imported again. The document exists during an import and after
 /// its cancellation, and holds the import's last settings.
 pub const TOMBSTONES_DOCUMENT: &str = "import-tombstones";
-/// The metadata group that stores the progress of all imports. Group 0 is not used, because each
-/// progress update there would change the config version, and make every gateway authorize its
-/// requests again.
+/// The metadata group that stores the progress of all imports.
+///
+/// Group 0, which holds the cluster configuration, would be a poor choice. Each progress update
+/// there would change the config version, and force every gateway to authorize its requests again.
 pub const IMPORT_PROGRESS_GROUP: MetaGroupId = MetaGroupId(1);
 
 /// What this cluster knows about a key of a bucket that is being imported.
@@ -28,7 +29,7 @@ pub struct ImportedKey {
     pub has_changed_attributes: bool,
 }
 
-/// The response to an `ImportState` query, in the order of the query.
+/// The response to an `ImportState` query. Both lists are in the order of the query.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ImportState {
     pub keys: Vec<ImportedKey>,
@@ -43,20 +44,20 @@ pub struct ImportProgress {
     pub pass_number: u64,
     /// Milliseconds since the Unix epoch.
     pub updated_ms: u64,
-    /// The scan that counts the source's versions, for the estimate of the remaining time.
+    /// The scan that counts the source's versions, so that the remaining time can be estimated.
     pub counted: ImportScan,
     /// The scan that copies the versions. Its counts include versions that were already in this
     /// cluster, or that failed to copy.
     pub copy_scan: ImportScan,
-    /// Bytes transferred so far, including partly copied objects. The byte count of `copied` omits
-    /// those, but includes skipped objects. The larger of the two counts is the better measure of
-    /// progress.
+    /// Bytes transferred so far, including those of partly copied objects. In contrast, the byte
+    /// count of `copy_scan` omits partly copied objects and includes skipped ones. The larger of
+    /// the two counts is the better measure of progress.
     pub done_bytes: u64,
     /// Copy rate. This and `bytes_per_second` are moving averages over the last few seconds.
     pub versions_per_second: u64,
     pub bytes_per_second: u64,
     pub failed_key_count: u64,
-    /// The first failed keys, with the reasons.
+    /// The first keys that failed to copy, each with the reason.
     pub failures: Vec<(String, String)>,
     /// Why the copy is interrupted; empty if it is not.
     pub error: String,

@@ -1,10 +1,12 @@
-//! Progress of a metadata group's lifecycle scan.
+//! Progress of the daily scan that applies S3 lifecycle rules to the objects of one metadata Raft
+//! group.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ObjectKey};
 
-/// The progress of a scan over all rows of a metadata group. There is at most one scan per day. The
-/// field order makes later progress compare as greater.
+/// The progress of a scan over all rows of a metadata group. There is at most one scan per day.
+///
+/// The fields are ordered so that the derived `Ord` ranks later progress higher.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct LifecycleScanProgress {
     /// Midnight of the day on which the scan started, in milliseconds since the Unix epoch; 0

@@ -1,4 +1,4 @@
-//! Errors with which the metadata groups that hold objects (all except group 0) reject commands.
+//! Errors with which a metadata Raft group that holds objects rejects commands.
 
 use super::Usage;
 use serde::{Deserialize, Serialize};
@@ -47,12 +47,13 @@ pub enum IndexRejection {
     /// The bucket is being deleted, or was deleted.
     #[error("the bucket was deleted")]
     BucketClosed,
-    /// The lease has ended or is unknown. An earlier transmission of the command may have been
-    /// applied.
+    /// The lease (the gateway's session with the metadata service) has ended or is unknown. An
+    /// earlier transmission of the command may have been applied.
     #[error("the gateway's metadata lease has ended")]
     LeaseEnded,
-    /// The gateway has already reported this command as finished: its sequence number is below the
-    /// watermark of the gateway's lease. The stored reply was therefore discarded.
+    /// The gateway has already reported this command as finished, so the stored reply was
+    /// discarded. The gateway reports this with a watermark, which is a sequence number below which
+    /// all its commands have finished.
     #[error(
         "cannot return the result of a retried metadata command: the result was discarded when \
          the gateway reported the command as finished"
@@ -73,7 +74,7 @@ pub enum IndexRejection {
     /// usage that the write would add.
     #[error("the write would exceed the bucket's quota")]
     QuotaExceeded(Usage),
-    /// The key moved to another group in a split. The caller must refresh the config, and send the
+    /// A split has moved the key to another group. The caller must refresh the config, and send the
     /// same command to that group.
     #[error("the object key now belongs to another metadata group, because its group was split")]
     KeyMoved,

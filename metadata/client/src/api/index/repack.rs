@@ -1,4 +1,5 @@
-//! Candidates for repacking into shared stripes.
+//! Candidates for repacking, which rewrites small objects into new stripes that they share with
+//! other objects.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, Extent, ObjectKey, VersionId};

@@ -6,15 +6,16 @@ use tenfour_types::{Attributes, BucketId, EncryptionKind, Headers, LeaseId, Obje
 
 /// Key under which the replication configuration is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "replication";
-/// The header that holds a version's [`ReplicationStatus`]. It is stored in the version's manifest,
-/// and the metadata group updates it there, so that reads need no extra lookup.
+/// The header that holds a version's [`ReplicationStatus`]. The metadata service stores and updates
+/// it with the version's other headers, so that reads need no extra lookup.
 pub const STATUS_HEADER: &str = "x-amz-replication-status";
 /// Maximum number of [`ReplicationBacklog`]s per response.
 pub const BACKLOGS_MAX: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplicationStatus {
-    /// The version is queued. Committing a manifest with this status queues it.
+    /// The version is queued. A version that is committed with this status is added to the queue
+    /// automatically.
     Pending,
     Completed,
     /// The version stays in the list of failures until it is retried or deleted.
@@ -68,8 +69,8 @@ pub struct RuleFilter {
 
 impl RuleFilter {
     /// Whether the version's key and tags match the rule. A match alone does not mean that the
-    /// version is replicated. The highest-priority matching rule decides that, in
-    /// [`Filter::includes_version_kind`].
+    /// version is replicated. [`RuleFilter::includes_version_kind`] must also be true for the
+    /// highest-priority matching rule.
     pub fn matches(&self, key: &str, attributes: &Attributes) -> bool {
         key.starts_with(&self.prefix) && self.tags.iter().all(|tag| attributes.tags.contains(tag))
     }
@@ -84,7 +85,7 @@ impl RuleFilter {
 /// A request to queue the versions that a bucket already has.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExistingVersionScan {
-    /// A metadata group restarts its scan when the id changes. Never 0.
+    /// Identifies the scan; never 0. The scan starts over when it is sent with a new id.
     pub id: u64,
     /// Highest priority first.
     pub filters: Vec<RuleFilter>,
@@ -92,8 +93,8 @@ pub struct ExistingVersionScan {
     pub includes_replicas: bool,
 }
 
-/// A change to a bucket's replication queue. Gateways send it without a lease; repeating it is
-/// harmless.
+/// A change to a bucket's replication queue. Repeating a change is harmless, so the metadata
+/// service does not deduplicate retransmissions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum QueueChange {
     Task {
@@ -101,32 +102,34 @@ pub enum QueueChange {
         version: VersionId,
         change: TaskChange,
     },
-    /// Queues the next batch of existing versions. The command's config version must equal the
-    /// metadata group's. This ensures that the group already rejects writes that were authorized
-    /// before the replication rules existed. The scan could miss such writes.
+    /// Queues the next batch of existing versions.
+    ///
+    /// The command's config version must equal that of the metadata Raft group that applies it. The
+    /// group then already rejects writes that were authorized before the replication rules existed.
+    /// Otherwise the scan could miss such writes.
     Scan {
         scan: ExistingVersionScan,
         now_ms: u64,
     },
     /// Records why the destination is not accepting versions. An empty string clears the error.
     SetError(String),
-    /// Removes the next batch of tasks of a bucket that is no longer replicated. Requires the
-    /// group's exact config version.
+    /// Removes the next batch of tasks of a bucket that is no longer replicated. As for `Scan`, the
+    /// command's config version must equal the group's.
     Discard,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskChange {
-    /// Claims a pending task for a gateway, or renews the claim: sets the task's `attempt`, if it
-    /// currently equals `expected`. Fails with `PreconditionFailed` otherwise.
+    /// Claims a pending task for a gateway, or renews the claim. Sets the task's `attempt` if it
+    /// currently equals `expected`, and fails with `PreconditionFailed` otherwise.
     Claim {
-        /// The revision that the task must have; `None` when a claim is being renewed.
+        /// The expected [`Task::revision`]; `None` when a claim is being renewed.
         revision: Option<u64>,
         expected: Option<Attempt>,
         attempt: Attempt,
     },
-    /// Records that the destination has the version, with its attributes as of `revision`. If they
-    /// have changed since, the task stays pending.
+    /// Records that the destination has the version, with its attributes as of `revision`. If the
+    /// attributes have changed since, the task stays pending.
     Complete {
         revision: u64,
         /// The version id that the destination assigned, if it does not preserve the source's
@@ -142,11 +145,11 @@ pub enum TaskChange {
     Cancel { revision: u64 },
 }
 
-/// A gateway's claim on a task, with what the next gateway needs to know if the transfer is
-/// interrupted.
+/// A gateway's claim on a task. It also holds the state that another gateway needs to take over an
+/// interrupted transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
-    /// The gateway that is sending the version.
+    /// The lease (session id) of the gateway that is sending the version.
     pub holder_lease: LeaseId,
     /// Other gateways leave the task alone until this time, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
@@ -172,15 +175,15 @@ pub struct Task {
     pub error: String,
 }
 
-/// A task, with version ids at the destination. These are known only for destinations that assign
-/// their own ids.
+/// A task, and the related version ids at the destination. The ids are recorded only for
+/// destinations that assign their own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskView {
     pub task: Task,
     /// The destination's id for this version.
     pub destination_version_id: Option<String>,
-    /// The destination's id for the key's newest replicated version, if that is newer than this
-    /// one.
+    /// If a newer version of the key has already been replicated, the destination's id for the
+    /// newest such version.
     pub newer_destination_version_id: Option<String>,
 }
 
@@ -207,8 +210,8 @@ pub struct TaskTotals {
     pub bytes: u64,
 }
 
-/// The state of a bucket's queue in one metadata group. After a split, both groups count all tasks
-/// until each has deleted the rows that belong to the other.
+/// The state of a bucket's queue in one metadata group. After a group is split, both halves count
+/// all tasks, until each has deleted the rows that belong to the other.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationBacklog {
     pub pending: TaskTotals,

@@ -1,4 +1,8 @@
-//! Responses of metadata groups 1..n, which hold objects, uploads and the stripe table.
+//! Responses of metadata groups 1..n. These Raft groups form the object index: they hold objects,
+//! uploads and one row per stripe.
+//!
+//! The config is the set of buckets and users. A lease is a gateway's session with the metadata
+//! service. A segment is a contiguous range of an object that is stored in one stripe.
 
 use super::Part;
 use super::import::{ImportProgress, ImportState};
@@ -19,16 +23,17 @@ use tenfour_types::{
 /// which it was read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionedIndexResponse {
-    /// The latest config version (of buckets and users) that this metadata group has committed. If
-    /// it is newer than the caller's, the caller must authorize the request again.
+    /// The latest config version that this metadata group has committed. If it is newer than the
+    /// caller's, the caller must authorize the request again.
     pub config: ConfigVersion,
     /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
     pub applied_index: u64,
     pub response: IndexResponse,
-    /// The config version of the last split that this group knows of (see
-    /// [`SplitHistory`](crate::api::cluster::SplitHistory)). If the caller's value is lower, the
-    /// caller does not know about a new group yet. If it is higher, this group has not applied the
-    /// latest split yet.
+    /// The config version of the last group split that this group knows of. See
+    /// [`SplitHistory`](crate::api::cluster::SplitHistory).
+    ///
+    /// If the caller's value is lower, the caller does not know about a new group yet. If the
+    /// caller's value is higher, this group has not applied the latest split yet.
     pub grouping_version: ConfigVersion,
 }
 
@@ -62,12 +67,13 @@ pub enum IndexResponse {
     /// `None` if the version no longer exists.
     ObjectParts(Option<PartPage>),
     Lifecycle(LifecycleScanProgress),
-    /// `None` until all rows have been counted.
+    /// `None` until the group has finished its initial count of the existing rows.
     Usage(Option<Vec<BucketUsage>>),
     Repackable(RepackPage),
-    /// `None` while too many stripe rows remain uncounted.
+    /// Stripe counts by number of data shards. `None` while too many stripe rows remain uncounted.
     Shapes(Option<ShapeCounts>),
-    /// In request order. Covers only the first keys if the others do not fit in the message.
+    /// One entry per requested key, in order. The list is truncated if it would not fit in the
+    /// message.
     Objects(Vec<Option<ObjectView>>),
     ReplicationBacklogs(Vec<BacklogView>),
     ReplicationTasks(TaskPage),
@@ -79,7 +85,7 @@ pub enum IndexResponse {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripePage<T> {
     pub items: Vec<T>,
-    /// The page has all results up to this stripe id, and more pages may follow; `None` on the last
+    /// The page has all results up to this stripe id. More pages may follow. `None` on the last
     /// page.
     pub up_to: Option<StripeId>,
 }
@@ -88,11 +94,12 @@ pub struct StripePage<T> {
 /// references to its stripes, so that its shards can be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRelease {
-    /// The Raft log index at which the data was replaced. The release waits until the
-    /// `Watermark::reads_below` of every gateway's lease has reached this index.
+    /// The Raft log index at which the data was replaced. The data is released only after every
+    /// gateway has reported, in `Watermark::reads_below`, that it has finished all reads from
+    /// before this index.
     pub replaced_at_index: u64,
-    /// True once no lease blocks the release. Each further command that advances a lease's
-    /// watermark then releases a batch of the data.
+    /// True once no gateway blocks the release. Each further `AdvanceWatermark` command then
+    /// releases a batch of the data.
     pub is_releasable: bool,
 }
 
@@ -127,7 +134,7 @@ pub const STRIPES_MAX: usize = 4096;
 /// The result of an object lookup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectView {
-    /// The manifest, with an empty body: `segments` locate the data instead.
+    /// The object's manifest (its metadata). Its body is empty, because `segments` locate the data.
     pub manifest: Manifest,
     /// Number of parts, for a multipart object.
     pub part_count: Option<u32>,
@@ -210,8 +217,8 @@ pub struct UploadView {
     pub upload: UploadId,
     /// Milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The checksum algorithm that the client chose, and the checksum type: true for full-object,
-    /// false for composite.
+    /// The checksum algorithm that the client chose. The flag is true for a full-object checksum,
+    /// and false for a composite one.
     pub checksum: Option<(ChecksumKind, bool)>,
     /// Headers for the object that the upload will create.
     pub headers: Headers,

@@ -1,5 +1,5 @@
-//! Types for restriping: stripe counts by shape (number of data shards), and the rewritten copy of
-//! an object version's data.
+//! Types for restriping, which rewrites an object version's data into stripes of another shape. A
+//! stripe's shape is its number of data shards.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
@@ -37,8 +37,8 @@ impl ShapeCounts {
 /// committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RestripedCopy {
-    /// The `Manifest::version` that was read. The restripe command fails with `PreconditionFailed`
-    /// if the manifest has changed since then.
+    /// The `Manifest::version` of the data that was copied. The restripe command fails with
+    /// `PreconditionFailed` if the manifest has changed since then.
     pub source: CommandId,
     /// The part number, for a multipart object.
     pub part: Option<u32>,

@@ -1,4 +1,5 @@
-//! Bucket usage and quota shares within one metadata group.
+//! Bucket usage and quota shares within one metadata Raft group. A bucket's objects are spread over
+//! the groups, so its quota is divided into one share per group.
 
 use serde::{Deserialize, Serialize};
 

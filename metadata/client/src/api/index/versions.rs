@@ -15,9 +15,9 @@ pub struct NewVersion {
     pub versioning: Versioning,
     /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
-    /// Attributes of the new version. The metadata group fills in the version id and the
-    /// delete-marker flag. The id given here is a lower bound: the assigned id's `order` is no
-    /// lower.
+    /// Attributes of the new version. The metadata service fills in the version id and the
+    /// delete-marker flag. The id given here is only a lower bound on the `order` (sort position)
+    /// of the assigned id.
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,
@@ -54,8 +54,10 @@ pub enum AttributeChange {
     /// Replaces the ACL grants.
     Grants(Option<String>),
     /// Replaces the tags and Object Lock settings of an imported version with those in the source
-    /// store (from feature level 4 on). Fails with `PreconditionFailed` if the version is not
-    /// imported, or if a client has changed those attributes on any of the key's imported versions.
+    /// store. Requires feature level 4.
+    ///
+    /// Fails with `PreconditionFailed` if the version is not imported, or if a client has changed
+    /// those attributes on any of the key's imported versions.
     Imported {
         tags: Vec<(String, String)>,
         retention: Option<Retention>,
@@ -67,7 +69,7 @@ pub enum AttributeChange {
 /// change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EventNotification {
-    /// For a deletion, the metadata group adjusts the kind, depending on whether it created a
+    /// For a deletion, the metadata service adjusts the kind, depending on whether it created a
     /// delete marker.
     pub kind: EventKind,
     /// The requester's access key; empty if the cluster made the change itself.
@@ -115,7 +117,7 @@ pub enum EventKind {
 /// An event that has not been delivered yet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// Sequence number within the metadata group.
+    /// Sequence number within the metadata Raft group that recorded the event.
     pub number: u64,
     pub bucket: BucketId,
     pub key: ObjectKey,

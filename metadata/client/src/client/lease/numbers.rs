@@ -1,4 +1,4 @@
-//! Tracks the sequence numbers of a lease's commands, stripes and reads. A number is *undecided*
+//! Tracks the sequence numbers of a gateway's commands, stripes and reads. A number is *undecided*
 //! while its operation has no known outcome.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,9 @@
-//! Tickets for a lease's outstanding commands, stripes and reads. An operation is *decided* once
-//! its outcome is known. The lease reports a *watermark* to the metadata groups, below which all
-//! its operations are decided. A ticket holds that watermark back.
+//! Tickets for the commands, stripes and reads that are in progress under a lease. A lease is a
+//! gateway's session with the metadata service.
+//!
+//! An operation is *decided* once its outcome is known. The lease reports a *watermark* to the
+//! metadata Raft groups, below which all its operations are decided. A ticket holds that watermark
+//! back.
 
 use super::Lease;
 use tenfour_types::{CommandId, MetaGroupId, StripeId};
@@ -54,7 +57,7 @@ impl StripeTicket {
     pub fn id(&self) -> StripeId {
         self.id
     }
-    /// Returns another ticket, for a further command that references the stripe. The stripe is
+    /// Returns another ticket for the same stripe, for use by a further command. The stripe is
     /// decided once all its tickets are decided. Must be called before this ticket is decided.
     pub fn share(&self) -> Self {
         let mut state = self.lease.inner.state.lock();
@@ -100,7 +103,7 @@ impl Drop for StripeTicket {
     }
 }
 
-/// While this ticket exists, the object data that a read's metadata refers to is not freed.
+/// Keeps the object data that a metadata lookup returned from being freed, until it is dropped.
 #[must_use]
 pub struct ReadTicket {
     pub(super) number: u64,
@@ -115,8 +118,8 @@ impl ReadTicket {
         self.group
     }
 
-    /// Moves the ticket to the group and log index of the query's response. The new index is pinned
-    /// (its data is kept from being freed), and the previous one is unpinned.
+    /// Moves the ticket to the group and Raft log index of the query's response. From now on, the
+    /// ticket protects the data that is visible at that index.
     pub(super) fn repin(&mut self, group: MetaGroupId, log_index: u64) {
         let mut state = self.lease.inner.state.lock();
         state.group_state_mut(group).pin(log_index);
@@ -128,8 +131,8 @@ impl ReadTicket {
 }
 
 impl Clone for ReadTicket {
-    /// The clone keeps the original's read number. This matters if a split has moved the data to a
-    /// new group, because that group retains the data only for reads that started before the split.
+    /// The clone keeps the original's read number. This matters if a group split has moved the data
+    /// to a new group. The new group retains old data only for reads that started before the split.
     fn clone(&self) -> Self {
         let Self {
             number,

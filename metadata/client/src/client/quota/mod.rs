@@ -1,5 +1,5 @@
-//! Sums a bucket's usage over the metadata groups that store objects (all but group 0), and divides
-//! its quota into one share per group.
+//! Bucket usage and quotas. A bucket's objects are spread over several metadata Raft groups. This
+//! module sums the usage over those groups, and divides the quota into one share per group.
 //!
 //! Each group rejects writes beyond its share, so a quota is enforced exactly, however many
 //! gateways write at once. Before one group's share is raised, the other groups' shares are
@@ -23,9 +23,9 @@ const ALLOCATION_STEPS_MAX: usize = 32;
 /// Initial delay between polls while new quota shares propagate to the groups; later delays are
 /// longer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// Time allowed for the latest quota shares to reach all groups. It exceeds any delay from a slow
-/// disk or an election. A group that still has an older share after this time must therefore have
-/// been restored from a backup.
+/// Time allowed for the latest quota shares to reach all groups. It is longer than any delay from a
+/// slow disk or an election. If a group still has an older share after this time, it must have been
+/// restored from a backup.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a bucket's quota allows a write.
@@ -137,9 +137,9 @@ impl Metadata {
     /// Distributes a bucket's quota among the groups. The shares never add up to more than the
     /// quota.
     ///
-    /// `extra_demand` names a group, and an amount that it must be able to store beyond its current
-    /// usage. That group's share is raised accordingly. If the bucket's quota is changed during the
-    /// call, the new value replaces `quota`.
+    /// `extra_demand` names a group, and the additional usage that it needs to store. That group's
+    /// share is raised accordingly. If the bucket's quota is changed during the call, the new value
+    /// replaces `quota`.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,
@@ -240,9 +240,10 @@ impl Metadata {
         ))
     }
 
-    /// Commits new shares, and returns whether the bucket still exists. If the commit is rejected
-    /// because of a concurrent reallocation or quota change, reloads `quota` and returns `true`, so
-    /// that the caller plans again.
+    /// Commits new shares, and returns whether the bucket still exists.
+    ///
+    /// The commit may be rejected because of a concurrent reallocation or quota change. In that
+    /// case this function reloads `quota` and returns `true`, so that the caller plans again.
     async fn commit_allocation(
         &self,
         bucket: BucketId,

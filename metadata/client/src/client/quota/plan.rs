@@ -1,10 +1,11 @@
-//! Plans the distribution of a byte or object quota among the metadata groups that store objects,
-//! one step at a time. Each group enforces its own share of the quota.
+//! Plans the distribution of a byte or object quota among the metadata Raft groups that store
+//! objects, one step at a time. Each group enforces its own share of the quota.
 //!
 //! A group's capacity is the greater of its share and its usage. Invariant: the capacities add up
-//! to at most the quota, unless the usage alone already exceeds it. Moving quota between groups
-//! therefore takes two steps. The first lowers shares. The usage is then read again, and the second
-//! step hands out only the capacity that was actually freed.
+//! to at most the quota, unless the usage alone already exceeds it.
+//!
+//! Moving quota between groups therefore takes two steps. The first step lowers shares. The caller
+//! then reads the usage again. The second step hands out only the capacity that was actually freed.
 
 /// One group's usage and share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -29,8 +30,8 @@ fn saturating_sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }
 
-/// Returns the next step towards giving the group at `requesting_group_index` capacity for `requested_amount` more
-/// objects or bytes.
+/// Returns the next step towards a state in which one group can store `requested_amount` more
+/// objects or bytes. `requesting_group_index` is that group's position in `groups`.
 pub(super) fn next_step(
     quota: Option<u64>,
     groups: &[UsageAndShare],
@@ -221,7 +222,7 @@ mod tests {
         prop::collection::vec(action, 1..60)
     }
 
-    /// Applies a write as the state machine does: only if it fits into the group's share.
+    /// Applies a write only if it fits into the group's share, as the metadata service does.
     fn write_if_within_share(groups: &mut [UsageAndShare], group_index: usize, bytes: u64) {
         let group_quota = &mut groups[group_index];
         if group_quota

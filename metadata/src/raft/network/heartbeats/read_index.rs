@@ -1,24 +1,22 @@
-//! `ReadIndex` for linearizable reads, bypassing openraft's core task. The core blocks on each log
-//! flush, both at the leader and at the followers. Reads that went through it would wait for
-//! unrelated disk writes.
+//! Raft's ReadIndex protocol for linearizable reads, implemented outside openraft's core task. The
+//! core blocks on each log flush, both at the leader and at the followers. Reads that went through
+//! it would wait for unrelated disk writes.
 //!
-//! A read sees all previously acknowledged writes if two conditions hold.
+//! A read sees all previously acknowledged writes if two conditions hold:
 //!
-//! First, the leader has applied everything that was committed when the read arrived. A leader
-//! knows the commit index once an entry of its own term is committed.
+//! 1. The leader has applied everything that was committed when the read arrived. A leader knows
+//!    the commit index once an entry of its own term is committed.
+//! 2. No other replica had become leader when the read arrived. To prove this, the leader then
+//!    sends a probe to its followers. A majority must confirm that their persisted vote is for this
+//!    leader. Another leader would have needed one of those votes.
 //!
-//! Second, no other replica had become leader by then. To prove this, the leader sends a probe
-//! after the read arrives, and a majority must confirm that their persisted votes are for this
-//! leader. Another leader would have needed one of those votes.
+//! The set of voters comes from openraft's metrics, which may lag by one iteration of its core
+//! loop. That is safe. A membership change first enters joint consensus and then leaves it, at
+//! least one iteration later. The metrics can therefore miss only the first step. During joint
+//! consensus, any leader still needs a majority of the old voters.
 //!
-//! The set of voters comes from openraft's metrics, which may be one iteration of its core loop out
-//! of date. That is safe: the two steps of a membership change (entering and leaving joint
-//! consensus) are at least one iteration apart, so the metrics can miss only the first step. During
-//! joint consensus, any leader still needs a majority of the old voters.
-//!
-//! A probe does not renew the leader's lease on a follower, so a leader with a hung disk is still
-//! replaced. If leadership cannot be confirmed this way, the read falls back to openraft's own
-//! check.
+//! A probe does not postpone a follower's election timeout, so a leader with a hung disk is still
+//! replaced. If the probes cannot confirm leadership, the read falls back to openraft's own check.
 
 use super::{GroupLiveness, PeerLinkList, has_majority, has_stable_membership, is_leader};
 use crate::raft::network::postcard_encoder;
@@ -32,8 +30,8 @@ use tenfour_metadata_client::net::{FrameKind, GROUP_HEARTBEATS_LEVEL, Link};
 use tenfour_types::{Level, Scaled};
 use tokio::time::timeout;
 
-/// How long to wait for the followers that confirmed the previous round before probing the other
-/// followers too.
+/// The followers that confirmed the previous round are probed first. If they have not responded
+/// after this delay, the other followers are probed too.
 const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(3);
 
 impl GroupLiveness {
@@ -113,7 +111,7 @@ impl GroupLiveness {
         true
     }
 
-    /// Returns the peer's id if it confirms that it follows `vote`.
+    /// Returns the peer's id if the peer confirms that it follows the leader identified by `vote`.
     async fn probe_follower(&self, vote: Vote, peer_id: u64, link: &Link) -> Option<u64> {
         let connection = link
             .get_or_connect()

@@ -1,9 +1,9 @@
-//! Per-bucket usage of the *leaving* keys: the object keys that a pending split of this metadata
-//! group (the parent) will move to a new child group. Counting their usage in advance lets both
-//! groups know their usage as soon as the split takes effect.
+//! Tracks the per-bucket usage of the *leaving* keys. These are the object keys that a pending
+//! split will move from this metadata group (the parent) to a new group (the child). Their usage is
+//! counted in advance, so that both groups know their usage as soon as the split takes effect.
 //!
-//! Invariant: the stored usage is the sum over the leaving keys' rows that have been counted so
-//! far.
+//! Existing rows are counted in batches, by a scan (the backfill). Invariant: the stored usage is
+//! the sum over the leaving keys' rows that the backfill has covered.
 
 use super::{
     UsageBackfillProgress, UsageByBucket, UsageRow, load_progress_by_tag, successor_key,
@@ -39,7 +39,7 @@ pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), Tab
     )
 }
 
-/// Discards the usage counted for the leaving keys, and the counting progress.
+/// Discards the usage counted for the leaving keys, and the backfill's progress.
 pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, _) in load_all_usage(table)? {
         table.remove(
@@ -178,9 +178,12 @@ pub(in crate::state::index) fn backfill(
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Subtracts the leaving keys' usage from the parent's usage. Stores the child's usage and quota
-/// share, for `adopt_child_usage` to pick up. A quota share is the part of a bucket's quota that
-/// one metadata group may use. The parent's and the child's shares add up to the original share.
+/// Divides each bucket's usage and quota share between the parent and the child. A quota share is
+/// the part of a bucket's quota that one metadata group may use. The two new shares add up to the
+/// original one.
+///
+/// The parent's values take effect immediately. The child's values are stored until
+/// `adopt_child_usage` applies them.
 pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
         let leaving_usage = load_leaving_usage(table, bucket)?.used;
@@ -227,8 +230,8 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
     Ok(())
 }
 
-/// Splits a quota share, and returns the parent's and the child's part. Each group gets an amount
-/// equal to its current usage (if the share is large enough), plus half of the unused share.
+/// Splits a quota share, and returns the parent's and the child's part. If the share is large
+/// enough, each group gets its current usage plus half of the remainder. `None` means unlimited.
 fn split_share(
     share: Option<u64>,
     parent_used: u64,
@@ -242,8 +245,8 @@ fn split_share(
     (Some(parent_share), Some(share - parent_share))
 }
 
-/// Replaces the usage that the child's tables inherited from the parent with the child's own usage,
-/// as stored by `split_usage`.
+/// Applies the usage that `split_usage` stored for the child. Called on the child's tables, which
+/// start as a copy of the parent's and so still hold the parent's usage.
 pub(in crate::state::index) fn adopt_child_usage(
     table: &mut dyn TableMut,
 ) -> Result<(), TableError> {
@@ -256,8 +259,8 @@ pub(in crate::state::index) fn adopt_child_usage(
     clear(table)
 }
 
-/// Restarts the group's whole usage count from zero. Needed after a split whose leaving keys were
-/// not counted in advance.
+/// Resets the usage of all the group's keys to zero, and restarts their backfill. Needed after a
+/// split whose leaving keys were not counted in advance.
 pub(in crate::state::index) fn restart_usage_backfill(
     table: &mut dyn TableMut,
 ) -> Result<(), TableError> {

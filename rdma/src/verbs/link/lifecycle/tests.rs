@@ -27,9 +27,9 @@ async fn idle_connection_detects_loss_of_peer_host() {
         };
         Domain::open(config).unwrap()
     };
-    // The long timeout keeps the server from probing the connection. A probe would fail on the
-    // server's destroyed queue pair, and the server would then disconnect, which a dead host cannot
-    // do.
+    // The long timeout keeps the server from probing the connection. The test later destroys the
+    // server's queue pair to simulate a dead host. A probe would then fail and make the server
+    // disconnect, which a dead host cannot do.
     let (server_domain, client_domain) = (
         open_domain("server", Duration::from_secs(3600)),
         open_domain("client", Duration::from_secs(1)),
@@ -101,9 +101,9 @@ async fn idle_connection_detects_loss_of_peer_host() {
         .expect("the grant's memory should return to the pool");
 }
 
-/// Covers a race: a return of flow-control credits is queued while another thread is posting, and
-/// the receive queue is full by the time that thread finishes. The credits must still be returned
-/// once the application drains the receive queue.
+/// Covers this race. The receiver queues a message that returns flow-control credits, but another
+/// thread is posting at that moment. By the time that thread finishes, the receive queue is full,
+/// so the credits are held back. They must still be returned once the application drains the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {

@@ -59,8 +59,8 @@ fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
     buffer
 }
 
-/// Mimics a PUT and a GET. The local end grants access to its buffers, and the remote end writes
-/// one and reads the other. The local end revokes each grant afterwards.
+/// Mimics a PUT and a GET. The local end grants access to two buffers in turn. The remote end
+/// writes the first and reads the second. Each grant is revoked after use.
 async fn run_write_and_read(
     [local_domain, remote_domain]: &[Domain; 2],
     [local_end, remote_end]: &[Connection; 2],
